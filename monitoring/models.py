@@ -645,6 +645,24 @@ class KeyUsage(UsageRow):
     calls = models.BigIntegerField(default=0)
 
 
+class TableTotals(models.Model):
+    """Adds up all `TableCounts` of a table or an index, for pg_stat_user_tables."""
+
+    COUNTERS = ("scans", "rows_scanned", "searches", "inserted", "updated", "deleted")
+
+    first_id = models.BigIntegerField(primary_key=True)
+    used_at = models.DateTimeField()
+    scans = models.BigIntegerField(default=0)
+    rows_scanned = models.BigIntegerField(default=0)
+    searches = models.BigIntegerField(default=0)
+    inserted = models.BigIntegerField(default=0)
+    updated = models.BigIntegerField(default=0)
+    deleted = models.BigIntegerField(default=0)
+
+    class Meta:
+        default_permissions = ()
+
+
 class UsageCursor(models.Model):
     """Remembers how far the nodes' statistics have been copied (workload/usage.py).
 

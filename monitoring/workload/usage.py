@@ -19,11 +19,21 @@ from django.db.models import QuerySet, Sum
 from django.utils import timezone
 from msgspec.structs import asdict, astuple
 
-from monitoring.models import HOUR, MINUTE, USAGE_RETENTION, KeyUsage, ShardUsage, StatementUsage, UsageCursor
+from monitoring.models import (
+    HOUR,
+    MINUTE,
+    USAGE_RETENTION,
+    KeyUsage,
+    ShardUsage,
+    StatementUsage,
+    TableTotals,
+    UsageCursor,
+)
 from txstore.client import Cluster
-from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeriod, TableSize
+from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeriod, TableCounts, TableSize
 
 MAX_ROWS = 500
+MAX_TOTALS = 100_000  # this many tables and indexes keep their totals; those of dropped ones go first, as the oldest
 UsageModel = type[StatementUsage | ShardUsage | KeyUsage]
 # The field of a StatisticsPeriod that fills each table.
 PARTS: dict[UsageModel, str] = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
@@ -76,6 +86,7 @@ def copy(cluster: Cluster, now: datetime) -> None:
         if UsageCursor.objects.filter(version=cursor.version).update(
             periods=cursor.periods, version=cursor.version + 1
         ):
+            _add_totals([counts for period in periods for counts in period.tables], now)
             for (span_s, at), bucket_periods in buckets.items():
                 for model, part in PARTS.items():
                     _add(
@@ -86,8 +97,24 @@ def copy(cluster: Cluster, now: datetime) -> None:
                     )
 
 
+def _add_totals(counted: list[TableCounts], now: datetime) -> None:
+    """Adds the counts of tables and indexes to their totals."""
+    totals = TableTotals.objects.in_bulk({counts.first_id for counts in counted})
+    for counts in counted:
+        total = totals.setdefault(counts.first_id, TableTotals(first_id=counts.first_id))
+        total.used_at = now
+        for counter in TableTotals.COUNTERS:
+            setattr(total, counter, getattr(total, counter) + getattr(counts, counter))
+    changed = ["used_at", *TableTotals.COUNTERS]
+    TableTotals.objects.bulk_create(
+        totals.values(), update_conflicts=True, update_fields=changed, unique_fields=["first_id"]
+    )
+
+
 def prune(now: datetime) -> None:
-    """Deletes the minutes and hours that are older than USAGE_RETENTION."""
+    """Deletes the minutes and hours that are older than USAGE_RETENTION, and the totals beyond MAX_TOTALS."""
+    for used_at in TableTotals.objects.order_by("-used_at").values_list("used_at", flat=True)[MAX_TOTALS:][:1]:
+        TableTotals.objects.filter(used_at__lte=used_at).delete()
     for model in PARTS:
         for span_s, retention in USAGE_RETENTION.items():
             model.objects.filter(span_s=span_s, at__lt=start_of(now - retention, span_s)).delete()

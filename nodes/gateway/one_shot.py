@@ -522,7 +522,10 @@ class OneShotRequest:
             return None
         outcome = await self._attempt(single.parts, None)
         if not self._needs_steps(outcome):
-            self._gateway.statistics.record_access(single.accesses())
+            accesses = single.accesses()
+            self._gateway.statistics.record_access(accesses)
+            for _, fragment in accesses:
+                self._gateway.statistics.tables.record_fragment(fragment, 0)
         elif self._on_started is None:  # otherwise the client makes the next attempt
             raise Restart(Reason.NEEDS_STEPS)
         return outcome

@@ -853,7 +853,10 @@ class Driver:
             group.machine = Coordinator(cast(DecisionStore, group.store), group, group.group == ORACLE_GROUP)
             return
         engine = cast(Engine, group.store)
-        group.machine = Shard(engine, group)
+        shard = Shard(engine, group)
+        # The gateway does not exist yet while the node loads its replicas.
+        shard.count_rows = lambda images: self.gateway.statistics.tables.record_images(images)
+        group.machine = shard
         # While `s0` has no store, the old catalog stays in use.
         if group.group == SYSTEM_SHARD and not group.log.needs_snapshot:
             self.catalog.read_from(engine)

@@ -327,6 +327,7 @@ class SearchBinder:
             texts.condition,
         )
         fragment.is_narrow = self.route.is_narrow
+        fragment.is_scan = not self.route.depth and not self.route.is_narrow
         fragment.keeps_rows = point and self._plan.kind == PlanKind.UPDATE
         return fragment
 

@@ -134,6 +134,22 @@ class ShardCounts(msgspec.Struct, array_like=True):
     writes: int = 0
 
 
+class TableCounts(msgspec.Struct, array_like=True):
+    """Counts the use of the table or index that was created with the id `first_id`.
+
+    `scans` are the statements that have read it without a key, and `rows_scanned` estimates the rows that they looked
+    at. `searches` are those that had a key. The last three count rows.
+    """
+
+    first_id: int
+    scans: int = 0
+    rows_scanned: int = 0
+    searches: int = 0
+    inserted: int = 0
+    updated: int = 0
+    deleted: int = 0
+
+
 class KeyCounts(msgspec.Struct, array_like=True):
     """Estimates the `calls` of statements that named this primary key, or this prefix of one."""
 
@@ -151,6 +167,7 @@ class StatisticsPeriod(msgspec.Struct, array_like=True):
     shards: list[ShardCounts]
     keys: list[KeyCounts]
     age_ms: int = 0  # since its end
+    tables: list[TableCounts] = []
 
 
 class TableSize(msgspec.Struct, array_like=True):

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
+from nodes.gateway.base.table_counters import TableCounters
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import RESERVED_PREFIX
@@ -65,6 +66,7 @@ class StatementStatistics:
     ) -> None:
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
+        self.tables = TableCounters(table_of)
         self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
         self._table_of = table_of
         self._role_name = role_name
@@ -104,6 +106,8 @@ class StatementStatistics:
             # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
+                if bound.fragments and not is_failed:
+                    self.tables.record_fragment(next(iter(bound.fragments.values())), bound.rows_read)
 
     def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
         """Counts an abort for each of the statements."""
@@ -121,10 +125,11 @@ class StatementStatistics:
 
     def tick(self, now: int) -> None:
         """Closes the period when its time is up, unless it is empty."""
-        if now % PERIOD_TICKS == 0 and self._statements:
+        if now % PERIOD_TICKS == 0 and (self._statements or not self.tables.is_empty):
             self._period_id += 1
             statements = list(self._statements.values())
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
+            period.tables = self.tables.take()
             self._closed.append((now, period))
             self._statements = {}
             self._first_of_text = {}

@@ -153,6 +153,8 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
             while parts:
                 answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
+                if reads.scanned:
+                    reads.count_scanned(parts, answers)
                 parts = try_inline(0, partial(rounds.send, answers))
             if parts is None:
                 raise NeedsPostgres("the event loop cannot evaluate it")

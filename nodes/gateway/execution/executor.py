@@ -173,10 +173,12 @@ class Executor:
             # If its index is of no use, the statement's fragments run below, as those of a direct one.
             with suppress(IndexUnusable):
                 result = await self._gathered(reads, number, bound, gathered)
-                self._gateway.statistics.record_access(reads.accesses())
+                reads.record(bound.is_further_part)
                 bound.rows_read = reads.row_count
                 return [explain.gathered(reads, bound, result) if bound.is_explained else result]
             self._gateway.statistics.record_access(bound.fragments.items())
+            for fragment in list(bound.fragments.values())[:1]:
+                self._gateway.statistics.tables.record_fragment(fragment, 0)
         if bound.is_explained:
             return [await explain.direct(reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]

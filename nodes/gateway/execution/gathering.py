@@ -248,6 +248,7 @@ class GatherExecutor:
         if outcome.is_stale:
             raise StalePlan(0)
         reads.source = "this node's cached tables"
+        reads.scanned |= {stored.table.id: 0 for stored in self._plan.tables}
         return outcome
 
     def _inherit_priority(self) -> AbstractContextManager[None]:

@@ -297,7 +297,7 @@ class ReadRun:
             selected = await select_rows(reads, context, gathered)
             if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:
                 await reads.validate_plan()
-                gateway.statistics.record_access(reads.accesses())
+                reads.record()
                 self.bound.rows_read = reads.row_count
                 self._selected = selected
         except (StoreError, StalePlan):

@@ -85,7 +85,7 @@ class StepRun:
         await reads.validate_plan()
         if run.checks and (due := access.defer(run.checks, gathered)):
             await reads.check(due)
-        gateway.statistics.record_access(reads.accesses())
+        reads.record()
         return ShardRows(run.result, run.row_count, reads.row_count)
 
     async def _give_back(self, gathered: GatherStatement) -> None:

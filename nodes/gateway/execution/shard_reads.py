@@ -131,7 +131,8 @@ class ShardReads:
     """Runs the rounds of one statement, and has a shard check the (id, version) pairs that it relies on.
 
     `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
-    table id and shard, for the statistics; it is a write if there was one.
+    table id and shard, for the statistics; it is a write if there was one. `scanned` has the rows by table id that it
+    has read without a key, and `searched` the ids that it has read by key.
     """
 
     def __init__(self, statements: StatementProcessor, access: ShardAccess, user: int, deadline: int) -> None:
@@ -147,6 +148,8 @@ class ShardReads:
         self._written: set[int] = set()  # see `will_write`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
+        self.scanned: dict[int, int] = {}
+        self.searched: dict[int, None] = {}
         self._rounds = access  # runs all other rounds; `check` replaces it for a while
         self._entries: tuple[tuple[int, int], ...] = ()  # all (id, version) pairs that it relies on
         self._unvalidated: tuple[tuple[int, int], ...] = ()  # those that no shard has checked yet
@@ -171,6 +174,19 @@ class ShardReads:
     def accesses(self) -> list[tuple[int, Fragment]]:
         """Returns `touched` with the numbers of the shards."""
         return [(int(shard[1:]), fragment) for (_, shard), fragment in self.touched.items()]
+
+    def record(self, is_further_part: bool = False) -> None:
+        """Passes what the statement has used to the statistics."""
+        statistics = self.statements.statistics
+        statistics.record_access(self.accesses())
+        statistics.tables.record_reads(self.scanned, self.searched, is_further_part)
+
+    def count_scanned(self, parts: FragmentsByShard, answers: dict[str, list[ShardRows]]) -> None:
+        """Adds the rows of a round's scans to `scanned`. The answers must not be packed."""
+        for shard, fragments in parts.items():
+            for fragment, answer in zip(fragments, answers[shard], strict=False):
+                if fragment.is_scan:
+                    self.scanned[fragment.tables[0][0]] += max(answer.row_count, answer.scanned)
 
     def will_write(self, table: TableDef) -> None:
         """Notes that the statement will write the table, although it first searches a snapshot, which takes no locks.
@@ -201,6 +217,10 @@ class ShardReads:
             for fragment in fragments:
                 if fragment.tables and (fragment.writes or (fragment.tables[0][0], shard) not in self.touched):
                     self.touched[fragment.tables[0][0], shard] = fragment
+                if fragment.is_scan:
+                    self.scanned.setdefault(fragment.tables[0][0], 0)
+                elif fragment.sql and fragment.tables and not fragment.writes:
+                    self.searched[fragment.tables[0][0]] = None
         if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
             if not at_snapshot:
@@ -300,7 +320,10 @@ class ShardReads:
             answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
             batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
             counts = [batch.row_count for batch in batches]
-            self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
+            rows_read = max(sum(counts), sum([response.scanned for _, response in answered]))
+            self.row_count += rows_read
+            if answered and (first := plan.parts[answered[0][0]][0]).is_scan:
+                self.scanned[first.tables[0][0]] += rows_read
             # A fragment without a limit stops after `max_rows` + 1 rows, so it may have left some out.
             if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
                 raise too_many_rows([plan.table])

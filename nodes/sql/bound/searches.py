@@ -99,6 +99,7 @@ class Lookup:
         has_few_keys = bool(self._keyed) and len(params) <= reads.MAX_KEYS_ON_LOOP
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
         fragment.is_narrow = has_few_keys or (self._stops_early and 0 < limit <= reads.MAX_KEYS_ON_LOOP)
+        fragment.is_scan = not self._keyed and not self._stops_early
         if context.wait != WaitPolicy.WAIT:
             fragment.rows = RowLocks(context.mode, context.wait, 0)
         return fragment

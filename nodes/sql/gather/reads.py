@@ -332,6 +332,7 @@ class _Search:
             limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
             self._tail += f" LIMIT {limit}))" if limit else "))"
         # A search that stops early is cheap enough for the shard's event loop.
+        self._is_page = row_filter.after is not None
         self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
         self._texts: dict[tuple[int, bool], tuple[str, str, tuple[int, int]]] = {}
 
@@ -355,6 +356,7 @@ class _Search:
             rows=self._row_locks,
             condition=condition,
             is_narrow=is_narrow or self._stops_early,
+            is_scan=not self._keyed and (self._is_page or not self._stops_early),
         )
 
     def _text(self, key_count: int, is_resumed: bool) -> tuple[str, str, tuple[int, int]]:

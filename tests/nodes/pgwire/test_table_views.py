@@ -81,6 +81,36 @@ def test_the_size_of_a_database_needs_the_right_to_connect(server: SqlServer, co
         connection.execute("SELECT pg_database_size('missing')")
 
 
+@pytest.mark.long
+def test_the_counters_cover_every_path_and_outlast_a_node(server: SqlServer) -> None:
+    counters = """SELECT seq_scan, seq_tup_read > 0, n_tup_ins, n_tup_upd, n_tup_del, idx_scan
+        FROM pg_stat_user_tables WHERE relname = 'counted'"""
+    searches = "SELECT indexrelname, idx_scan FROM pg_stat_user_indexes WHERE relname = 'counted' ORDER BY 1"
+    with server.connect_avoiding(1) as connection:
+        for sql in (
+            "CREATE TABLE counted (id int PRIMARY KEY, code int, spare int, note text)",
+            "CREATE INDEX by_code ON counted (code)",
+            "CREATE INDEX unused ON counted (spare)",
+            "INSERT INTO counted SELECT n, n, n, '' FROM generate_series(1, 100) AS n",
+            "BEGIN; INSERT INTO counted VALUES (0); ROLLBACK",
+            *["SELECT * FROM counted WHERE id = 1", "SELECT * FROM counted WHERE code = 2"] * 3,
+            "SELECT count(*) FROM counted WHERE note = ''",
+            "SELECT string_agg(md5(note), '') FROM counted",
+            "UPDATE counted SET note = 'x' WHERE id = 3",
+            "DO $$ BEGIN DELETE FROM counted WHERE id = 4; END $$",
+            "TRUNCATE counted",
+        ):
+            connection.execute(sql)
+        expected = [(2, True, 100, 1, 1, 8)]
+        eventually(lambda: connection.execute(counters).fetchall() == expected)
+        assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 5), ("unused", 0)]
+        server.cluster.kill(1)
+        server.cluster.start(1)
+        assert connection.execute(counters).fetchall() == expected
+        connection.execute("CREATE ROLE outsider; SET ROLE outsider")
+        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 1, 8)]
+
+
 def test_a_part_of_a_sum_is_never_shown() -> None:
     old, new = TableSize("old", "s1", 1, 10, 0, id=7), TableSize("new", "s1", 1, 10, 0, id=8)
     sizes = [old, old, new, TableSize("old", "s2", 2, 10, 0, id=7), TableSize("old", "s9", 4, 10, 0, id=7)]

@@ -13,17 +13,24 @@ Both sets are JSON objects. The key of a table is its oid, and that of an index 
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from time import monotonic
 
 import msgspec
+from django.utils import timezone
 
+from monitoring.models import TableTotals
+from monitoring.workload import usage
 from txstore.errors import StoreError, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.statistics_views import ClusterRows, RowSet, ScopedTable, TableScope
 from txstore.protocol.workload import TableSize
+from txstore.server import store
+from txstore.server.pgwire import users
 from txstore.server.pgwire.admin_client import TIMEOUT_S
 from txstore.server.pgwire.links import Links
 
@@ -31,6 +38,9 @@ Row = dict[str, int | None]
 
 MEASURE_WAIT_S = 5
 MEASURE_POLL_S = 0.02
+COPY_AGAIN_S = 1
+
+_THREAD = ThreadPoolExecutor(1, "reads the totals of tables")
 
 
 @dataclass
@@ -55,6 +65,7 @@ class TableViews:
         self._links = links
         self._collecting = asyncio.Lock()
         self._next: asyncio.Task[ClusterSizes] | None = None  # the collection that has not begun yet
+        self._copy_at = 0.0
         self._is_slow = False  # the last collection has not seen the end of its measurement
 
     async def answer(self, wanted: RowSet, scope: TableScope) -> ClusterRows:
@@ -65,10 +76,25 @@ class TableViews:
         gaps = list(sizes.gaps)
         sets = {RowSet.SIZES.value: msgspec.json.encode(size_rows(sizes, scope))}
         if wanted == RowSet.TABLES:
-            sets[wanted.value] = msgspec.json.encode(dict(statistics_rows(sizes, scope)))
+            totals = None
+            try:
+                totals = await users.in_thread(_THREAD, lambda: self._totals(scope))
+            except StoreError as error:
+                gaps.append(f"the counters of tables are unknown: {error}")
+            sets[wanted.value] = msgspec.json.encode(dict(statistics_rows(sizes, totals, scope)))
         if sum(map(len, sets.values())) > MAX_MESSAGE_BYTES:
             raise TooLarge("the database has too many tables to list their statistics in SQL: use the admin")
         return ClusterRows({name: rows.decode() for name, rows in sets.items()}, gaps)
+
+    def _totals(self, scope: TableScope) -> dict[int, TableTotals]:
+        """Returns the totals by `first_id`. It first copies the nodes' new periods, so that it needs no worker."""
+        if monotonic() >= self._copy_at:
+            with suppress(StoreError):
+                usage.copy(store.cluster(), timezone.now())
+            self._copy_at = monotonic() + COPY_AGAIN_S
+        ids = [table.first_id for table in scope.tables]
+        ids += [index.first_id for table in scope.tables for index in table.indexes]
+        return TableTotals.objects.in_bulk(ids)
 
     async def _collect(self) -> ClusterSizes:
         async with self._collecting:
@@ -151,8 +177,29 @@ def _size_columns(size: TableSize) -> dict[str, int]:
     return {"rows": size.rows, "bytes": size.bytes, "table_bytes": size.bytes + size.history_bytes}
 
 
-def statistics_rows(sizes: ClusterSizes, scope: TableScope) -> Iterator[tuple[str, Row]]:
-    """Yields the keys and the rows of the set `tables`."""
+def statistics_rows(
+    sizes: ClusterSizes, totals: Mapping[int, TableTotals] | None, scope: TableScope
+) -> Iterator[tuple[str, Row]]:
+    """Yields the keys and the rows of the set `tables`. `totals` are by `first_id`, or None if they are unknown."""
+    unused = TableTotals()
     for table in scope.tables:
         size = sizes.entries.get(table.id)
-        yield str(table.oid), {"n_live_tup": None if size is None else size.rows}
+        row: Row = {"n_live_tup": None if size is None else size.rows}
+        if totals is not None and not table.is_temporary:
+            own = totals.get(table.first_id, unused)
+            searches = {}
+            for index in table.indexes:
+                total = totals.get(index.first_id, unused)
+                # The shards cannot use an index that they do not store.
+                searches[index.name] = own.searches if index.is_table_key else total.searches + total.scans
+                yield f"{table.oid}/{index.name}", {"idx_scan": searches[index.name]}
+            row |= {
+                "seq_scan": own.scans,
+                # The estimate depends on how many rows have met a condition, which a view may hide.
+                "seq_tup_read": own.rows_scanned if table.is_readable else None,
+                "idx_scan": sum(searches.values()) if searches else None,
+                "n_tup_ins": own.inserted,
+                "n_tup_upd": own.updated,
+                "n_tup_del": own.deleted,
+            }
+        yield str(table.oid), row

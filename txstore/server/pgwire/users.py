@@ -47,10 +47,10 @@ async def run_login_step(address: str, function: Callable[[], T]) -> T:
     Each address has only one step in the thread's queue, so that a flood from one address does not hold up the others.
     """
     async with _login_locks.setdefault(address, asyncio.Lock()):
-        return await _in_thread(_LOGIN_THREAD, function)
+        return await in_thread(_LOGIN_THREAD, function)
 
 
-async def _in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+async def in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
     """Runs a function that may use Django's database or cache. Raises Unavailable."""
     return await asyncio.get_running_loop().run_in_executor(thread, _guarded, function)
 
@@ -112,11 +112,11 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
 
 async def recheck(account: Account) -> Account:
     """Returns the present state of an account. A user who is deleted or inactive may neither read nor write."""
-    login = await _in_thread(_RECHECK_THREAD, lambda: look_up(account, pk=account.id))
+    login = await in_thread(_RECHECK_THREAD, lambda: look_up(account, pk=account.id))
     return login.account if login else replace(account, may_read=False, may_write=False, is_unconfirmed=False)
 
 
 async def edit_roles(account: Account, function: Callable[[], T]) -> T:
     """Runs a change of roles for this account in a thread. Hashing a password is slow, so the users take turns."""
     async with _edit_locks.setdefault(account.id, asyncio.Lock()):
-        return await _in_thread(_ROLE_THREAD, function)
+        return await in_thread(_ROLE_THREAD, function)

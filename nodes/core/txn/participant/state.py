@@ -91,6 +91,7 @@ class ShardState:
         if self.split is not None:
             self.watches.on_split()
         self.on_flush: Callable[[Flush], None] | None = None
+        self.on_rows: Callable[[Sequence[Image]], None] | None = None  # gets the rows of each commit and spill
         self._needs_gc = True
         self._write_buffer = WriteBuffer()
         self._bytes = 0  # the size of its entries
@@ -399,6 +400,8 @@ class ShardState:
         spilled.count += 1
         if entry.ddl is None:
             spilled.tables.add(entry.images[0].table)
+            if self.on_rows is not None:
+                self.on_rows(entry.images)
         else:
             spilled.tables.update(entry.ddl.ids)
             spilled.ddl.add(entry.number)
@@ -427,6 +430,8 @@ class ShardState:
         return self.outcome(txn) is not None
 
     def _record_commit(self, images: Sequence[Image], commit_ts: int) -> None:
+        if images and self.on_rows is not None:
+            self.on_rows(images)
         for image in images:
             self.watches.record(image.table, commit_ts)
         if commit_ts > self.watermarks.largest_ts:

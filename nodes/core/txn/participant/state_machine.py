@@ -6,7 +6,7 @@ transaction's outcome only after the entry with that outcome is applied. See doc
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from nodes.core.engine import Engine
@@ -59,6 +59,7 @@ from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.waits import WaitReporter
 from nodes.core.txn.retention import RetentionClock
+from nodes.sql.schema import Image
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState
 
@@ -101,6 +102,7 @@ class Shard:
         self.reader = LocalReader(self.state, host)
         self.gc = GarbageCollector(self.state, host)
         self.leadership: ShardLeadership | None = None
+        self.count_rows: Callable[[Sequence[Image]], None] | None = None  # only a leader calls it, so rows count once
         self._handlers: dict[type, Callable[[ShardLeadership, Any], None]] = {
             Execute: self._on_execute,
             UpdatePriority: self._on_priority,
@@ -140,6 +142,7 @@ class Shard:
     def become_leader(self) -> None:
         self.leadership = ShardLeadership(self.state, self.reader, self.host, self.receive)
         self.gc.participant = self.leadership.participant
+        self.state.on_rows = self.count_rows
 
     def flush_proposals(self) -> None:
         if self.leadership is not None:
@@ -148,6 +151,7 @@ class Shard:
     def step_down(self) -> None:
         leadership = self.leadership
         self.leadership = None
+        self.state.on_rows = None
         assert leadership is not None, "only a leader stops leading"
         leadership.participant.step_down()
         leadership.snapshots.step_down()
