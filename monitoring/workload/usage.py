@@ -24,6 +24,8 @@ from monitoring.models import (
     MINUTE,
     USAGE_RETENTION,
     KeyUsage,
+    LoopUsage,
+    ScanUsage,
     ShardUsage,
     StatementUsage,
     TableTotals,
@@ -34,14 +36,22 @@ from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeri
 
 MAX_ROWS = 500
 MAX_TOTALS = 100_000  # this many tables and indexes keep their totals; those of dropped ones go first, as the oldest
-UsageModel = type[StatementUsage | ShardUsage | KeyUsage]
+UsageModel = type[StatementUsage | ShardUsage | KeyUsage | ScanUsage | LoopUsage]
 # The field of a StatisticsPeriod that fills each table.
-PARTS: dict[UsageModel, str] = {StatementUsage: "statements", ShardUsage: "shards", KeyUsage: "keys"}
+PARTS: dict[UsageModel, str] = {
+    StatementUsage: "statements",
+    ShardUsage: "shards",
+    KeyUsage: "keys",
+    ScanUsage: "scans",
+    LoopUsage: "loops",
+}
 # A full bucket keeps the rows with the highest weights. The row that sums up the other statements always stays.
 WEIGHTS: dict[UsageModel, Callable[[Any], float]] = {
     StatementUsage: lambda row: float("inf") if row.text == OTHER_STATEMENTS else row.total_s,
     ShardUsage: lambda row: row.reads + row.writes,
     KeyUsage: lambda row: row.calls,
+    ScanUsage: lambda row: row.rows_read,
+    LoopUsage: lambda row: row.total_s,
 }
 BY_MINUTE = timedelta(hours=3)  # longer periods are read by the hour
 SLOW_CALLS = 3  # that a bucket keeps of each row

@@ -179,6 +179,7 @@ class Executor:
             self._gateway.statistics.record_access(bound.fragments.items())
             for fragment in list(bound.fragments.values())[:1]:
                 self._gateway.statistics.tables.record_fragment(fragment, 0)
+        bound.rows_by_table = None  # the shards run it, so all rows are of its only table
         if bound.is_explained:
             return [await explain.direct(reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]

@@ -248,7 +248,11 @@ class GatherExecutor:
         if outcome.is_stale:
             raise StalePlan(0)
         reads.source = "this node's cached tables"
-        reads.scanned |= {stored.table.id: 0 for stored in self._plan.tables}
+        for stored, row_count in zip(self._plan.tables, outcome.cached_rows_read, strict=False):
+            reads.row_count += row_count
+            reads.scanned[stored.table.id] = row_count
+            if stored.table.id in reads.rows_by_table:
+                reads.rows_by_table[stored.table.id] += row_count
         return outcome
 
     def _inherit_priority(self) -> AbstractContextManager[None]:

@@ -143,6 +143,7 @@ class ShardReads:
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
+        self.rows_by_table: dict[int, int] = {}  # is shared with `BoundStatement.rows_by_table`
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
         self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
         self._written: set[int] = set()  # see `will_write`
@@ -167,6 +168,9 @@ class ShardReads:
     def rely_on_plan(self, bound: BoundStatement) -> None:
         """Has the next round check all that the statement was planned with."""
         self.absent = bound.absent
+        if bound.wanted_indexes:
+            self.rows_by_table = {wanted.table_id: 0 for wanted in bound.wanted_indexes}
+            bound.rows_by_table = self.rows_by_table
         if (gathered := bound.gathered) is not None:
             self.grants = gathered.grants
             self.rely_on([(id, version) for _, id, version in gathered.entries if id != CATALOG_TABLE])
@@ -180,13 +184,6 @@ class ShardReads:
         statistics = self.statements.statistics
         statistics.record_access(self.accesses())
         statistics.tables.record_reads(self.scanned, self.searched, is_further_part)
-
-    def count_scanned(self, parts: FragmentsByShard, answers: dict[str, list[ShardRows]]) -> None:
-        """Adds the rows of a round's scans to `scanned`. The answers must not be packed."""
-        for shard, fragments in parts.items():
-            for fragment, answer in zip(fragments, answers[shard], strict=False):
-                if fragment.is_scan:
-                    self.scanned[fragment.tables[0][0]] += max(answer.row_count, answer.scanned)
 
     def will_write(self, table: TableDef) -> None:
         """Notes that the statement will write the table, although it first searches a snapshot, which takes no locks.
@@ -243,7 +240,14 @@ class ShardReads:
         answers = await access.run(with_grants(parts, self.grants), self.deadline)
         if any(parts.values()):
             self.grants = []
-        return {shard: decoded(encoded) for shard, encoded in answers.items()}
+        by_shard = {shard: decoded(encoded) for shard, encoded in answers.items()}
+        for shard, fragments in parts.items() if self.rows_by_table or self.scanned else ():
+            for fragment, answer in zip(fragments, by_shard[shard], strict=False):
+                if fragment.is_scan:
+                    self.scanned[fragment.tables[0][0]] += answer.scanned
+                if fragment.tables and fragment.tables[0][0] in self.rows_by_table:
+                    self.rows_by_table[fragment.tables[0][0]] += answer.scanned
+        return by_shard
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
         """Runs the encoded steps of an evaluation, one after the other."""
@@ -320,10 +324,7 @@ class ShardReads:
             answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
             batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
             counts = [batch.row_count for batch in batches]
-            rows_read = max(sum(counts), sum([response.scanned for _, response in answered]))
-            self.row_count += rows_read
-            if answered and (first := plan.parts[answered[0][0]][0]).is_scan:
-                self.scanned[first.tables[0][0]] += rows_read
+            self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
             # A fragment without a limit stops after `max_rows` + 1 rows, so it may have left some out.
             if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
                 raise too_many_rows([plan.table])

@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-    dependencies = [("monitoring", "0022_transactions_failed")]
+    dependencies = [("monitoring", "0023_scans_and_loops")]
 
     operations = [
         migrations.CreateModel(
