@@ -20,6 +20,9 @@ class RowSet(StrEnum):
     # These two are JSON objects (txstore/server/pgwire/table_views.py), and 64-tables.sql reads them.
     SIZES = "sizes"  # the size functions, and the estimates in pg_class
     TABLES = "tables"  # pg_stat_all_tables and pg_stat_all_indexes
+    STATEMENTS = "statements"  # pg_stat_statements; 65-monitoring.sql reads this and the next two
+    STATEMENTS_INFO = "statements_info"  # pg_stat_statements_info
+    DATABASES = "databases"  # pg_stat_database
 
 
 class ClusterRows(msgspec.Struct, array_like=True):

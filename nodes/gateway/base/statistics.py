@@ -21,15 +21,18 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.gateway.base.loops import LoopFinder
 from nodes.gateway.base.table_counters import TableCounters
+from nodes.gateway.base.totals import Totals
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
+from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.roles import FIRST_USER, SET_PRIVILEGES, SET_ROLES
 from txstore.protocol.workload import (
     OTHER_STATEMENTS,
     PROBE_USER,
+    SEVERAL_APPLICATIONS,
     SYSTEM_PREFIX,
     KeyCounts,
     LoopCounts,
@@ -47,7 +50,6 @@ PERIODS_PER_RESPONSE = 6
 MAX_TEXTS = 300  # in one period; further texts are counted together as OTHER_STATEMENTS
 MAX_TEXTS_PER_USER = 100
 MAX_FURTHER_SENDERS = 100  # in one period, for the second and further applications that send a text
-SEVERAL_APPLICATIONS = "(several applications)"
 MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
 MAX_SUSPECTS = 100  # scans and loops, in one period
 MAX_SUSPECTS_PER_USER = 30
@@ -65,12 +67,20 @@ _OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, 0, False)
 class StatementStatistics:
     """Collects the counts of the open period, and keeps the closed periods.
 
-    `current` maps each transaction to the statements that it runs now, so that lock waits find their text.
+    `current` maps each transaction to the statements that it runs now, so that lock waits find their text. `totals`
+    has the cumulative counters of the same runs.
     """
 
     def __init__(
-        self, node: int, boot: int, table_of: TableOf, role_name: Callable[[int], str], clock_ms: Callable[[], int]
+        self,
+        node: int,
+        boot: int,
+        table_of: TableOf,
+        role_name: Callable[[int], str],
+        clock_ms: Callable[[], int],
+        totals: Totals,
     ) -> None:
+        self.totals = totals
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
         self.tables = TableCounters(table_of)
@@ -115,6 +125,7 @@ class StatementStatistics:
                 counts.plan = bound.outline
             if not is_failed:
                 counts.rows += bound.row_count
+                read_before = counts.rows_read
                 # The shards do not measure short searches, which read about the rows that they find.
                 if bound.kind != PlanKind.INSERT:
                     counts.rows_read += max(bound.rows_read, bound.row_count)
@@ -126,6 +137,8 @@ class StatementStatistics:
                         self._record_scans(bound, user)
                     if loops is not None and len(bounds) == 1:
                         loops.on_call(bound, txn, share_s)
+                if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
+                    self.totals.record_run(bound, share_s, counts.rows_read - read_before)
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
                 counts.slow_calls = [SlowCall(seconds, self._clock_ms(), txn)]
@@ -167,6 +180,14 @@ class StatementStatistics:
             return False
         self._suspects_of_user[user] += 1
         return True
+
+    def record_end(self, bound: BoundStatement, user: int, error: StoreError | None) -> None:
+        """Counts the end of the transaction that has run `bound`, unless it is an SQL session's, which does that."""
+        is_counted = bound.description is None and not bound.reserved_table.startswith(SYSTEM_PREFIX)
+        if is_counted and not bound.is_further_part and not self._is_own(bound, user):
+            self.totals.record_end(bound.database, is_committed=error is None)
+            if error is not None:
+                self.totals.record_error(bound.database, error)
 
     def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
         """Counts an abort for each of the statements."""

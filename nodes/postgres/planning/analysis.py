@@ -144,8 +144,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         _mark_explained(database, plan, sql, query)
 
     runs_code = plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query)
-    if runs_code or database.context.refilled:
-        refuse_named_sizes(database, query)
+    _refuse_named_sizes(database, query, runs_code)
     if runs_code:
         return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, referenced, lambda: _generic_plan(database, stmt.sql, referenced))
@@ -708,12 +707,12 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
 
 
-def refuse_named_sizes(database: EmbeddedDatabase, query: Node) -> None:
+def _refuse_named_sizes(database: EmbeddedDatabase, query: Node, runs_code: bool) -> None:
     """Raises NotSupported for the size of a named object, in a statement that gets no sizes (setup/64-tables.sql).
 
     Code that lists tables passes a column as the argument. That is allowed, and gives NULL.
     """
-    for node in tree.walk(query):
+    for node in tree.walk(query) if runs_code or database.context.refilled else ():
         is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
         if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):
             raise NotSupported(

@@ -12,6 +12,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'with_own_clock',
         'cluster_rows',
         'figures',
+        'ask_session',
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_lock')
