@@ -177,6 +177,7 @@ class KeyRouter:
         "every_shard",
         "intention",
         "is_narrow",
+        "is_scan",
         "keys",
         "mode",
         "intention_lock",
@@ -193,6 +194,7 @@ class KeyRouter:
         intention = route.intention
         mode = route.mode
         self.point = depth == len(table.primary_key)  # `point` and `is_narrow` are as in `Fragment`
+        self.is_scan = depth == 0
         self.every_shard = not set(table.shard_by) <= set(key_columns)
         self.keys = KeyLocator(table, key_columns, depth)
         self.parts = [list(dict.fromkeys(part)) for part in parts]
@@ -327,6 +329,7 @@ class SearchBinder:
             texts.condition,
         )
         fragment.is_narrow = self.route.is_narrow
+        fragment.is_scan = self.route.is_scan
         fragment.keeps_rows = point and self._plan.kind == PlanKind.UPDATE
         return fragment
 
@@ -525,6 +528,7 @@ class Binder:
         bound.grants = self._grants
         bound.zone = plan.times.zone
         bound.outline = plan.outline
+        bound.wanted_indexes = plan.wanted_indexes
         if plan.is_explained:
             bound.explain_format = plan.explain_format
         return bound

@@ -185,6 +185,8 @@ class SqlSession:
         self.transactions.roll_back()
         self.count_transaction(is_committed=False)
         self.transactions.interrupts.stop_timer()
+        if (loops := self.transactions.requester.loops) is not None:
+            loops.close()
         self.release_message()
         self.retries.release()
         self.timeouts.stop()
