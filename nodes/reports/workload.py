@@ -307,12 +307,27 @@ def _table_locks_of(group: Group, participant: Participant, txn: bytes) -> TxnLo
     locks.blocker = ids.to_text(blocker)
     locks.blockers = [ids.to_text(other) for other in dict.fromkeys([blocker, *lock_table.holders_against(txn)])]
     table_id, key = resource
-    if not key and (mode := dict(lock_table.requested_by(txn)).get(resource)) is not None:
+    if key:
+        locks.tables += _intended_tables(participant, txn)
+    elif (mode := dict(lock_table.requested_by(txn)).get(resource)) is not None:
         locks.wanted_table = _table_lock(participant, table_id, mode)
     if (since_ms := group.lock_waits.waiters.get(txn)) is not None:
         locks.waited_ms = group.driver.env.monotonic_ms() - since_ms
         locks.wait_start_ms = group.driver.gateway.host.clock_ms() - locks.waited_ms
     return locks
+
+
+def _intended_tables(participant: Participant, txn: bytes) -> list[TableLock]:
+    """Returns the intention locks that a waiter for rows will get together with them.
+
+    In PostgreSQL it would already hold those, and tools such as django-pglock find a waiter only through its tables.
+    """
+    intended = [
+        _table_lock(participant, table_id, mode)
+        for (table_id, key), mode in participant.locks.requested_by(txn)
+        if not key and mode in (Mode.IS, Mode.IX)
+    ]
+    return [table_lock for table_lock in intended if table_lock is not None]
 
 
 def _table_lock(participant: Participant, table_id: int, mode: Mode) -> TableLock | None:

@@ -17,13 +17,16 @@ END $$;
 DO $$ DECLARE routine record; BEGIN
     FOR routine IN SELECT oid, proretset OR proallargtypes IS NOT NULL AS has_columns FROM pg_proc
         WHERE oid < 12000 AND (oid = 'age(xid)'::regprocedure OR proname ~ ('^(mxid_age|pg_control_checkpoint|pg_current_wal_\w*lsn'
-            '|pg_ls_(wal|tmp|archive_status)dir|pg_show_replication_origin_status|pg_stat_get_(archiver|bgwriter_\w+'
-            '|buf_alloc|checkpointer_\w+|blocks_(fetched|hit)|db_conflict_(?!all)\w+|(xact_)?function_\w+|io|progress_info'
+            '|pg_ls_(tmp|archive_status)dir|pg_show_replication_origin_status|pg_stat_get_(archiver|bgwriter_\w+'
+            '|buf_alloc|checkpointer_\w+|db_conflict_(?!all)\w+|(xact_)?function_\w+|io|progress_info'
             '|recovery_prefetch|replication_slot|slru|subscription(_stats)?|wal(_receiver|_senders)?))$'))
     LOOP
         CALL txstore_supersede(routine.oid, CASE WHEN routine.has_columns THEN 'RETURN' ELSE 'RETURN NULL' END);
     END LOOP;
 END $$;
+
+-- postgres-exporter 0.17 fails unless it finds a segment. No real one has this name, because timelines begin with 1.
+CALL txstore_supersede('pg_ls_waldir()', $$RETURN QUERY SELECT repeat('0', 24), 0::int8, NULL::timestamptz$$);
 
 -- These describe the SQL server to which the client is connected (`Endpoints` in txstore/protocol/relay.py).
 DO $$ DECLARE name text; field text; value text; BEGIN

@@ -16,7 +16,7 @@ Connection = psycopg.Connection[Any]
 
 WITHOUT_ROWS = """pg_stat_replication pg_replication_slots pg_stat_replication_slots pg_stat_wal_receiver pg_stat_io
     pg_stat_slru pg_stat_subscription pg_stat_user_functions pg_stat_progress_vacuum pg_stat_progress_create_index
-    pg_stat_recovery_prefetch pg_ls_waldir() pg_ls_tmpdir(1663) pg_stat_get_progress_info('VACUUM')"""
+    pg_stat_recovery_prefetch pg_ls_tmpdir(1663) pg_stat_get_progress_info('VACUUM')"""
 WITH_NULLS = """pg_stat_archiver pg_stat_bgwriter pg_stat_checkpointer pg_stat_wal
     pg_control_checkpoint() pg_current_wal_lsn() age('3'::xid) mxid_age('1')"""
 
@@ -26,6 +26,7 @@ def test_what_the_store_lacks_has_no_rows_or_no_values(connection: Connection) -
     assert {*connection.execute(f"SELECT {counts}").fetchall()[0]} == {0}
     (row,) = connection.execute(f"SELECT * FROM {', '.join(WITH_NULLS.split())}")
     assert {*row} == {None}
+    assert connection.execute("SELECT sum(size) FROM pg_ls_waldir()").fetchall() == [(0,)]
     conflicts = "SELECT confl_lock FROM pg_stat_database_conflicts WHERE datname = current_database()"
     assert connection.execute(conflicts).fetchall() == [(None,)]
 

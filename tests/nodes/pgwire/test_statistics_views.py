@@ -76,6 +76,10 @@ def test_a_waiter_is_shown_with_its_blocker(
             assert connection.execute(BLOCKED_BY, [pid]).fetchall() == [
                 (other.info.backend_pid, "idle in transaction", holds)
             ]
+            # django-pglock finds a waiter only through its lock on a table.
+            tables = "SELECT relation::regclass::text, mode FROM pg_locks WHERE pid = %s AND locktype = 'relation'"
+            expected = [] if event == "advisory" else [("watched", "RowExclusiveLock")]
+            assert connection.execute(tables, [pid]).fetchall() == expected
         waiting.result()
         assert connection.execute("SELECT pg_blocking_pids(%s)", [pid]).fetchone() == ([],)
 
