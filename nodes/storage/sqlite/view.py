@@ -108,13 +108,15 @@ class StoreView:
     def size_of(self, table: TableDef) -> tuple[int, int, int]:
         """Returns the table's number of rows, their bytes, and the bytes of its old versions."""
         # A table without row ids has one B-tree cell for each row.
-        sql = "SELECT total(ncell), total(pgsize) FROM dbstat('store', 1) WHERE name = ?"
+        # In the totals, `pageno` counts the pages. `pgsize` would take their size from `main`, and not from the store.
+        sql = "SELECT total(ncell), total(pageno) FROM dbstat('store', 1) WHERE name = ?"
         try:
-            ((rows, size),) = self._connection.execute(sql, (table.physical,))
-            ((_, history),) = self._connection.execute(sql, (f"{table.physical}__history",))
+            ((page_bytes,),) = self._connection.execute("PRAGMA store.page_size")
+            ((rows, pages),) = self._connection.execute(sql, (table.physical,))
+            ((_, history_pages),) = self._connection.execute(sql, (f"{table.physical}__history",))
         except STORAGE_ERRORS as error:
             raise storage_error(error) from error
-        return int(rows), int(size), int(history)
+        return int(rows), int(pages) * page_bytes, int(history_pages) * page_bytes
 
     # -- evaluate
 

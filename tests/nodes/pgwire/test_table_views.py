@@ -21,7 +21,7 @@ ESTIMATE = "SELECT reltuples FROM pg_catalog.pg_class WHERE oid = %s::regclass"
 def parcels(server: SqlServer) -> None:
     with server.connect() as admin:
         admin.execute("CREATE TABLE parcels (id int PRIMARY KEY, label text UNIQUE)")
-        admin.execute("INSERT INTO parcels SELECT n, repeat(md5(n::text), 3) FROM generate_series(1, 500) AS n")
+        admin.execute("INSERT INTO parcels SELECT n, repeat(md5(n::text), 10) FROM generate_series(1, 500) AS n")
         eventually(lambda: admin.execute(ESTIMATE, ["parcels"]).fetchone() == (500,))
 
 
@@ -33,7 +33,7 @@ def test_the_sizes_fit_each_other_and_the_estimates(connection: Connection) -> N
             (SELECT pg_database_size(oid) FROM pg_database WHERE datname = 'txstore'),
             pg_tablespace_size('pg_default')
         FROM pg_class WHERE relname = 'parcels'""")
-    assert 500 * 96 < rows <= table < total == table + indexes <= database == by_oid <= tablespace
+    assert 500 * 320 < rows <= table < total == table + indexes <= database == by_oid <= tablespace
     assert (indexes, key, pages) == (index, 0, -(-rows // 8192))
     others = "SELECT pg_relation_size('pg_tables'), pg_relation_size('pg_class'), pg_relation_size(1)"
     assert connection.execute(others).fetchone() == (0, None, None)
