@@ -15,12 +15,23 @@ from txstore.protocol.lexer import Token, name, tokenize
 
 # These functions take the name of a relation as a string.
 TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
+# TypeORM puts the name of a table together from information_schema. This has that text, and one that means the same,
+# but leaves out the current database.
+_COMPUTED_NAME = (
+    "(quote_ident(table_catalog) || '.' || quote_ident(table_schema) || '.' || quote_ident(table_name))::regclass"
+)
+_COMPUTED_LOCAL_NAME = _COMPUTED_NAME.replace(
+    "quote_ident(table_catalog) || '.'",
+    "CASE table_catalog WHEN pg_catalog.current_database() THEN '' ELSE quote_ident(table_catalog) || '.' END",
+)
 _OBJECT_PARTS = 3  # database.schema.object
 _COLUMN_PARTS = 4  # database.schema.table.column
 
 
 def without_database(stmt: StatementText, database: str) -> StatementText:
     """Returns the statement with spaces in place of the `database` and its dot, so that errors keep their positions."""
+    if _COMPUTED_NAME in stmt.sql:
+        stmt = _with_local_computed_names(stmt)
     if database.replace('"', '""').casefold() not in stmt.sql.casefold():
         return stmt
     tokens = tokenize(stmt.sql)
@@ -29,7 +40,7 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
     edits = []
     for at, token in enumerate(tokens):
         if _is_name_in_string(words, at):
-            edits.append((token, f"'{local_name(token.text[1:-1], database)}'"))
+            edits.append((token, f"'{unprefixed_relation(token.text[1:-1], database)}'"))
         elif words[at + 1 : at + 2] == ["."] and words[at - 1] != "." and name(token.text) == database:
             prefix = Token("", token.start, tokens[at + 1].end)
             parts = _count_parts(words, at)
@@ -42,7 +53,13 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
     return stmt.edited(edits) if edits else stmt
 
 
-def local_name(relation: str, database: str) -> str:
+def _with_local_computed_names(stmt: StatementText) -> StatementText:
+    # Within a string or a comment, no token begins at that text.
+    starts = [token.start for token in tokenize(stmt.sql) if stmt.sql.startswith(_COMPUTED_NAME, token.start)]
+    return stmt.edited([(Token("", start, start + len(_COMPUTED_NAME)), _COMPUTED_LOCAL_NAME) for start in starts])
+
+
+def unprefixed_relation(relation: str, database: str) -> str:
     """Returns the name of a relation, as it is written in SQL, without the `database` in front."""
     tokens = tokenize(relation) if relation.count(".") >= _OBJECT_PARTS - 1 else []
     words = [token.text for token in tokens]

@@ -19,7 +19,7 @@ import msgspec
 from nodes.pgwire import tuning
 from nodes.postgres.client.connection import PostgresConnection, quote_literal
 from nodes.sql.catalog import Catalog
-from nodes.sql.interruptions import MissingLock
+from nodes.sql.interruptions import StoppedStatement
 from nodes.sql.plan import GatherPlan, GatherStatement
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
@@ -71,12 +71,12 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
 def estimates_sql(gathered: GatherStatement) -> list[str]:
     """Returns the statement that puts the shards' figures into pg_class, if the statement asks for them.
 
-    Raises the error of `MissingLock` if its session must bring them first. Without a session, they stay unknown.
+    Raises the error of `StoppedStatement` if its session must bring them first. Without a session, they stay unknown.
     """
     if not gathered.plan.reads_estimates or "pid" not in msgspec.json.decode(gathered.session or "{}"):
         return []
     if RowSet.SIZES not in (gathered.cluster_rows or {}):
-        raise MissingLock(Effect(EffectKind.NEEDS_ROWS, RowSet.SIZES.value, None)).as_error()
+        raise StoppedStatement(Effect(EffectKind.NEEDS_ROWS, RowSet.SIZES.value, None)).as_error()
     return ["CALL txstore_show_estimates()"]
 
 
@@ -108,7 +108,7 @@ def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> 
 def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
     """Returns the effects of the statement that has just succeeded, in their order and without those that were undone.
 
-    Raises NotSupported or TooLarge, or the error of `MissingLock` if the session must first take an advisory lock.
+    Raises NotSupported or TooLarge, or the error of `StoppedStatement` if the session must first provide something.
     """
     if not connection.effects:
         return []
@@ -121,7 +121,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
         is_undone = number >= count
         count = min(number, count)
         if effect.kind in _STOPS:
-            raise MissingLock(effect).as_error()
+            raise StoppedStatement(effect).as_error()
         if effect.kind in effects.ADMINISTRATION and (plan.runs_code or plan.context.refilled or plan.written):
             # Code can forge a report. And a write would be committed before the session has checked the rights.
             raise NotSupported("a signal or a reset of statistics beside a write or a user's code: use a plain query")
@@ -152,13 +152,13 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
 
 
 def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupported | None]:
-    """Returns the calls on advisory locks before a statement's error. If it has only stopped because it needs another
-    lock, the second result is the error that says so, and otherwise None.
+    """Returns the calls on advisory locks before a statement's error. If it has only stopped for a lock or for
+    rows, the second result is the error that says so, and otherwise None.
     """
     lock_calls = list[Effect]()
     for _, effect in _reports(connection):
         if effect.kind in _STOPS:
-            return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], MissingLock(effect).as_error()
+            return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], StoppedStatement(effect).as_error()
         if effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK):
             lock_calls.append(effect)
     return effects.compacted(lock_calls)[:MAX_LOCK_CALLS], None
