@@ -251,6 +251,7 @@ class FixedShardRouter:
     __slots__ = ("shard", "locks")
     point = False
     is_narrow = False
+    is_scan = False
 
     def __init__(self, shard: int | None, locks: list[Lock]) -> None:
         self.shard = shard

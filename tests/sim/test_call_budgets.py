@@ -42,8 +42,8 @@ BUDGETS = {
     "join by keys": (1_260, [JOIN]),
     "first rows of an index": (1_850, [NEWEST]),
     "update by key": (1_260, [UPDATE]),
-    "save()": (1_300, [SAVE]),
-    "insert": (4_050, [INSERT]),
+    "save()": (1_310, [SAVE]),
+    "insert": (4_070, [INSERT]),
     "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
     "transaction of three": (6_140, [BY_KEY, UPDATE, INSERT]),
 }

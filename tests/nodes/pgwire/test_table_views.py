@@ -102,7 +102,7 @@ def test_the_counters_cover_every_path_and_outlast_a_node(server: SqlServer) -> 
         ):
             connection.execute(sql)
         expected = [(2, True, 100, 1, 1, 8)]
-        eventually(lambda: connection.execute(counters).fetchall() == expected)
+        eventually(lambda: connection.execute(counters).fetchall() == expected, lambda: str(connection.execute(counters).fetchall()))
         assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 5), ("unused", 0)]
         server.cluster.kill(1)
         server.cluster.start(1)
