@@ -14,12 +14,14 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum, StrEnum
 from typing import Any
 
+from txstore.errors import ErrorInfo
 from txstore.protocol.samples import Histogram
 
 SECONDS_KEPT = 180
 EVENTS_KEPT = 100
 SAME_EVENT_MS = 10_000  # equal events that different nodes saw within this time count as one
 BULK_ROWS = 1_000  # a transaction that writes this many rows is bulk work
+TIMED_OUT = "timed_out"  # the outcome after `statement_timeout`, whose errors have the codes of other causes
 
 
 class Tally(IntEnum):
@@ -53,6 +55,11 @@ class EventKind(StrEnum):
     CLOCK_SET = "clock set"
 
 
+def outcome_of(error: ErrorInfo) -> str:
+    """Returns the outcome under which the metrics count a request that has failed."""
+    return TIMED_OUT if error.sqlstate == "57014" and "statement timeout" in error.message else error.code
+
+
 class RequestCounters:
     """Counts this gateway's commits, aborts and reads, in total and for each recent second.
 
@@ -71,7 +78,7 @@ class RequestCounters:
         self.lock_waits = Histogram()
 
     def finished(self, kind: RequestKind, outcome: str, seconds: float, is_bulk: bool = False) -> None:
-        """Counts a request for the metrics. `outcome` is "committed" or an error's code.
+        """Counts a request for the metrics. `outcome` is "committed" or comes from `outcome_of`.
 
         `seconds` is how long its client has waited for the store. That is left out for *bulk work*, such as a
         migration, a dump or a load, which takes long on a healthy cluster too.

@@ -16,6 +16,7 @@ import heapq
 import re
 from collections import deque
 from collections.abc import Callable, Iterable
+from itertools import islice
 from operator import itemgetter
 from typing import Any
 
@@ -23,6 +24,7 @@ from nodes.core import trace_events
 from nodes.core.paxos.ballots import node_of
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import RefusalCause
+from nodes.recorders.passwords import CUT, without_password
 from nodes.recorders.waterfall import Waterfall
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
@@ -93,7 +95,7 @@ class AttemptRecord:
         self.state = TxnState.ACTIVE
         self.code = self.cause = ""
         self.comment = ""
-        self.waterfall = Waterfall(begun_us)
+        self.waterfall = Waterfall()
         self.retried_as = b""
         self.statements: list[tuple[str, tuple[type, ...]]] = []
         self.plans: dict[int, str] = {}  # the plans as short texts, by the position in `statements`
@@ -119,17 +121,20 @@ class AttemptRecord:
         return pattern.search(self.search_text) is not None
 
     def add_statements(self, statements: Iterable[Statement]) -> None:
-        """Records the statements' texts and the types of their parameters. Beyond STATEMENTS_KEPT, it only counts them
-        in `omitted`. An interactive transaction calls it for each request.
-        """
-        self.search_text = ""
+        """Records the statements' texts and the types of their parameters."""
         for statement in statements:
-            if len(self.statements) >= STATEMENTS_KEPT:
-                self.omitted += 1
-                continue
             params = statement.params
             values = params.values() if isinstance(params, dict) else params
-            self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
+            text = without_password(statement.sql[:STATEMENT_CHARACTERS])
+            self.add_statement(text, tuple(map(type, islice(values, PARAMS_KEPT))))
+
+    def add_statement(self, text: str, types: tuple[type, ...] = ()) -> None:
+        """Records one text that has no password. Beyond STATEMENTS_KEPT, it only counts it in `omitted`."""
+        self.search_text = ""
+        if len(self.statements) < STATEMENTS_KEPT:
+            self.statements.append((text, types))
+        else:
+            self.omitted += 1
 
     def remove_last_statement(self) -> None:
         if self.omitted:
@@ -251,7 +256,8 @@ class TraceRecorder:
         record.state = state
         record.commit_ts = commit_ts
         record.code = code
-        record.cause = cause
+        # The message of an error may quote the statement.
+        record.cause = code if cause and any(text.endswith(CUT) for text, _ in record.statements) else cause
         record.steps.append((now, TraceEvent.ANSWERED, record.txn, "", state))
         # The store's own periodic work competes for the list of slow attempts only if it took a second or more.
         is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine

@@ -55,7 +55,7 @@ class Series:
         self.position = 0
         self.calls = 0
         self.rows = 0
-        self.last_rows = 0
+        self.last_rows: int = 0
         self.total_s = 0.0
         self.comment = ""
 

@@ -19,7 +19,7 @@ from functools import partial
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
-from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.session import SHOWN_CHARACTERS, SqlSession
 from nodes.gateway.sessions.short_path import ShortPath
 from nodes.gateway.sessions.statements import cursors, utility
 from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, CELL_BYTES, ResultSet, size_of
@@ -29,6 +29,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
 from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
 from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, MessageReader
+from nodes.recorders.passwords import without_password
 from txstore.errors import ResultsLost, StoreError, TxnOutcome
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
@@ -177,7 +178,6 @@ class ProtocolHandler:
 
     async def _on_query(self, fields: MessageReader) -> None:
         text, comment = split_comment(fields.string())
-        self._session.transactions.requester.comment = comment
         parsed = await self._session.split(text)
         fields.end()
         self._session.statements.drop("")  # as in PostgreSQL, a Query destroys the unnamed prepared statement
@@ -185,20 +185,20 @@ class ProtocolHandler:
             self._channel.send(messages.EMPTY_QUERY)
         with self._session.user.reserving(_metered_size(parsed)):
             if self._begins_transaction() and (len(parsed) == 1 or all(map(_is_undone_by_rollback, parsed))):
-                await self._session.retries.run(partial(self._run_all, parsed))
+                await self._session.retries.run(partial(self._run_all, parsed, comment))
             else:
-                await self._run_all(parsed)
+                await self._run_all(parsed, comment)
         if len(parsed) == 1:
             self._short_path.learn(text, parsed[0], [])
 
-    async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
+    async def _run_all(self, parsed: tuple[SqlCommand, ...], comment: str) -> None:
         """Runs the commands of a Query and sends their results. The last ones go as one request if `_can_batch` allows
         it.
         """
         session = self._session
         tail_start = _start_of_tail(parsed)
         for index, command in enumerate(parsed):
-            session.mark_active(_shown(command))
+            session.mark_active(_shown(command), comment)
             if index:
                 session.begin_statement()
             if index == tail_start and self._can_batch(parsed[index:]):
@@ -391,8 +391,7 @@ class ProtocolHandler:
         if (command := portal.statement.command) is None:
             self._channel.send(messages.EMPTY_QUERY)
             return
-        self._session.transactions.requester.comment = portal.statement.comment
-        self._session.mark_active(_shown(command))
+        self._session.mark_active(_shown(command), portal.statement.comment)
         self._session.check_not_failed(command)
         retries = self._session.retries
         execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)
@@ -550,7 +549,7 @@ def _shown(command: SqlCommand) -> str:
         return "<malformed statement>"
     if command.kind == CommandKind.UTILITY and command.manages_roles:
         return command.tag
-    return command.leading_comment + command.sql
+    return command.leading_comment + without_password(command.sql[:SHOWN_CHARACTERS])
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

@@ -157,6 +157,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         plan.pushdown = None
     if auxiliary := _auxiliary_entries(database, query):
         plan.pushdown = None  # a shard would check only the table's version, and miss a change of these entries
+    searches: GatherPlan | None
     if (
         plan.pushdown is None
         or (in_pages and plan.kind == PlanKind.SELECT)

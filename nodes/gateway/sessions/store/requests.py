@@ -96,7 +96,7 @@ class Requester:
         if finished.is_done:
             return
         if not one_shot.id and not one_shot.request.key:  # there is no attempt that could commit
-            self.gateway.abandon(one_shot)
+            self.gateway.abandon(one_shot, error)
             finished.resolve(error)
             return
         one_shot.cancel(error, is_awaited=True)
@@ -151,7 +151,8 @@ class Requester:
 
     async def _begin(self, priority: bytes, only_waits: bool, anchor: int) -> InteractiveTxn:
         begun: Future[InteractiveTxn] = Future()
-        self.gateway.interactive.begin(self.user, priority, partial(self._on_begun, begun), only_waits, anchor)
+        on_begun = partial(self._on_begun, begun)
+        self.gateway.interactive.begin(self.user, priority, on_begun, only_waits, anchor, is_remote=False)
         txn: InteractiveTxn = await self.wait(begun)
         return txn
 
