@@ -163,7 +163,7 @@ def use_query_tool(pgadmin, database):
             polled = pgadmin.query(tab, sql)
             columns = [column["name"] for column in polled["colinfo"] or ()]
             record_answer(f"query tool: {sql}", [columns, polled["result"], polled["transaction_status"]])
-    record("query tool: a result can be edited", pgadmin.query(tab, QUERIES[0])["can_edit"])
+    record("query tool: a result can be edited", pgadmin.query(tab, QUERIES[0])["colinfo"][0].get("is_editable"))
     try:
         pgadmin.query(tab, "SELECT missing FROM sales.orders")
     except Failure as failure:
