@@ -126,6 +126,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "set_config",
         "txstore_ask_session",
         "txstore_cluster_rows",
+        "txstore_figures",
         "txstore_mark",
         "txstore_number_planning",
     }
