@@ -20,10 +20,10 @@ from waiting import eventually
 # The first two have hundreds of nodes that are PostgreSQL's own. Only a superuser may read the third.
 SKIPPED = {"coll-catalog", "coll-cast", "coll-subscription"}
 OUR_OBJECTS = {"database": "shop", "role": "developer", "schema": "sales"}  # it opens no others of these kinds
-# These fields have object ids, or describe the server: its superuser, and the defaults of autovacuum.
+# These fields have object ids or estimates, or describe the server: its superuser, and the defaults of autovacuum.
 IGNORED_FIELD = re.compile(
     r".*(oid|_id|relid|typid|namespace)|did|scid|tid|conindid|xmin|references|typarray|typowner|rolmembers"
-    r"|vacuum_(table|toast)"
+    r"|vacuum_(table|toast)|reltuples|rows_cnt"
 )
 CHARTS = "session_stats,tps_stats,ti_stats,to_stats,bio_stats"
 QUERIES = (
