@@ -122,7 +122,7 @@ class StatementCounts(msgspec.Struct, array_like=True):
     application: str = ""
     role: str = ""
     is_own: bool = False
-    rows_read: int = 0  # an estimate of the rows and index entries that the shards have looked at
+    rows_read: int = 0  # the rows and index entries that it has looked at
     latencies: dict[int, int] = {}  # see `latency_bin`
     slow_calls: list[SlowCall] = []  # a period has only that of `longest_s`
 
@@ -136,12 +136,61 @@ class ShardCounts(msgspec.Struct, array_like=True):
     writes: int = 0
 
 
+class TableCounts(msgspec.Struct, array_like=True):
+    """Counts the use of the table or index that was created with the id `first_id`.
+
+    `scans` are the statements that have read it without a key, and `rows_scanned` estimates the rows that they looked
+    at. `searches` are those that had a key. The last three count rows.
+    """
+
+    first_id: int
+    scans: int = 0
+    rows_scanned: int = 0
+    searches: int = 0
+    inserted: int = 0
+    updated: int = 0
+    deleted: int = 0
+
+
 class KeyCounts(msgspec.Struct, array_like=True):
     """Estimates the `calls` of statements that named this primary key, or this prefix of one."""
 
     table: str
     key: str
     calls: int
+
+
+class ScanCounts(msgspec.Struct, array_like=True):
+    """Counts the successful `calls` of a statement whose plan would use an index on these `columns` of `table`.
+
+    They have read `rows_read` of the table, and returned or changed `rows`. The table had this `version`, which grows
+    when it gets an index. `ddl` creates the index.
+    """
+
+    text: str
+    database: str
+    table: str
+    version: int
+    columns: str
+    ddl: str
+    calls: int = 0
+    rows: int = 0
+    rows_read: int = 0
+
+
+class LoopCounts(msgspec.Struct, array_like=True):
+    """Counts the `loops` in which SQL sessions have repeated `text` after the statement `before`.
+
+    They have made `calls` in all, which took `total_s`. `view` is from a comment of sqlcommenter, or "".
+    """
+
+    text: str
+    database: str
+    before: str
+    view: str
+    loops: int = 0
+    calls: int = 0
+    total_s: float = 0.0
 
 
 class StatisticsPeriod(msgspec.Struct, array_like=True):
@@ -153,6 +202,9 @@ class StatisticsPeriod(msgspec.Struct, array_like=True):
     shards: list[ShardCounts]
     keys: list[KeyCounts]
     age_ms: int = 0  # since its end
+    tables: list[TableCounts] = []
+    scans: list[ScanCounts] = []
+    loops: list[LoopCounts] = []
 
 
 class TableSize(msgspec.Struct, array_like=True):
@@ -180,8 +232,8 @@ class Workload(msgspec.Struct, array_like=True):
     unreachable: list[int] = []
     omitted_locks: int = 0  # counts the shards whose `table_locks` are incomplete
     measuring: int = 0
-    totals: list[NodeTotals] = []
     measured: list[str] = []  # the shards whose `sizes` are there
+    totals: list[NodeTotals] = []
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):

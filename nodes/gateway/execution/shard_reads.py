@@ -131,7 +131,8 @@ class ShardReads:
     """Runs the rounds of one statement, and has a shard check the (id, version) pairs that it relies on.
 
     `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
-    table id and shard, for the statistics; it is a write if there was one.
+    table id and shard, for the statistics; it is a write if there was one. `scanned` has the rows by table id that it
+    has read without a key, and `searched` the ids that it has read by key.
     """
 
     def __init__(self, statements: StatementProcessor, access: ShardAccess, user: int, deadline: int) -> None:
@@ -142,11 +143,14 @@ class ShardReads:
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
+        self.rows_by_table: dict[int, int] = {}  # is shared with `BoundStatement.rows_by_table`
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
         self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
         self._written: set[int] = set()  # see `will_write`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
+        self.scanned: dict[int, int] = {}
+        self.searched: dict[int, None] = {}
         self._rounds = access  # runs all other rounds; `check` replaces it for a while
         self._entries: tuple[tuple[int, int], ...] = ()  # all (id, version) pairs that it relies on
         self._unvalidated: tuple[tuple[int, int], ...] = ()  # those that no shard has checked yet
@@ -164,6 +168,9 @@ class ShardReads:
     def rely_on_plan(self, bound: BoundStatement) -> None:
         """Has the next round check all that the statement was planned with."""
         self.absent = bound.absent
+        if bound.wanted_indexes:
+            self.rows_by_table = {wanted.table_id: 0 for wanted in bound.wanted_indexes}
+            bound.rows_by_table = self.rows_by_table
         if (gathered := bound.gathered) is not None:
             self.grants = gathered.grants
             self.rely_on([(id, version) for _, id, version in gathered.entries if id != CATALOG_TABLE])
@@ -171,6 +178,12 @@ class ShardReads:
     def accesses(self) -> list[tuple[int, Fragment]]:
         """Returns `touched` with the numbers of the shards."""
         return [(int(shard[1:]), fragment) for (_, shard), fragment in self.touched.items()]
+
+    def record(self, is_further_part: bool = False) -> None:
+        """Passes what the statement has used to the statistics."""
+        statistics = self.statements.statistics
+        statistics.record_access(self.accesses())
+        statistics.tables.record_reads(self.scanned, self.searched, is_further_part)
 
     def will_write(self, table: TableDef) -> None:
         """Notes that the statement will write the table, although it first searches a snapshot, which takes no locks.
@@ -201,6 +214,10 @@ class ShardReads:
             for fragment in fragments:
                 if fragment.tables and (fragment.writes or (fragment.tables[0][0], shard) not in self.touched):
                     self.touched[fragment.tables[0][0], shard] = fragment
+                if fragment.is_scan:
+                    self.scanned.setdefault(fragment.tables[0][0], 0)
+                elif fragment.sql and fragment.tables and not fragment.writes:
+                    self.searched[fragment.tables[0][0]] = None
         if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
             if not at_snapshot:
@@ -223,7 +240,14 @@ class ShardReads:
         answers = await access.run(with_grants(parts, self.grants), self.deadline)
         if any(parts.values()):
             self.grants = []
-        return {shard: decoded(encoded) for shard, encoded in answers.items()}
+        by_shard = {shard: decoded(encoded) for shard, encoded in answers.items()}
+        for shard, fragments in parts.items() if self.rows_by_table or self.scanned else ():
+            for fragment, answer in zip(fragments, by_shard[shard], strict=False):
+                if fragment.is_scan:
+                    self.scanned[fragment.tables[0][0]] += answer.scanned
+                if fragment.tables and fragment.tables[0][0] in self.rows_by_table:
+                    self.rows_by_table[fragment.tables[0][0]] += answer.scanned
+        return by_shard
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
         """Runs the encoded steps of an evaluation, one after the other."""

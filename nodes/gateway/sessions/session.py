@@ -165,13 +165,15 @@ class SqlSession:
         statement_start_ms = 0 if self._statement_at_ms is None else epoch_offset_ms + self._statement_at_ms
         is_working = self._is_active or block is not None
         transaction_start_ms = statement_start_ms if block is None else block.now_us // 1000
+        comment = self.transactions.requester.comment
+        shown_sql = f"{self._current_sql}/*{comment}*/"[:SHOWN_CHARACTERS] if comment else self._current_sql
         return SessionState(
             state="active" if self._is_active else idle,
             state_ms=now_ms - self._changed_at_ms,
             application=self.settings["application_name"][:64],
-            statement=self._current_sql if is_working else "",
+            statement=shown_sql if is_working else "",
             transaction=block.txn.id if block and block.txn else self.channel.running_txn,
-            last_statement="" if is_working else self._current_sql,
+            last_statement="" if is_working else shown_sql,
             transaction_start_ms=transaction_start_ms if is_working else 0,
             statement_start_ms=statement_start_ms,
             state_change_ms=epoch_offset_ms + self._changed_at_ms,
@@ -183,6 +185,8 @@ class SqlSession:
         self.transactions.roll_back()
         self.count_transaction(is_committed=False)
         self.transactions.interrupts.stop_timer()
+        if (loops := self.transactions.requester.loops) is not None:
+            loops.close()
         self.release_message()
         self.retries.release()
         self.timeouts.stop()

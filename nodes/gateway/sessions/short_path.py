@@ -131,6 +131,7 @@ class ShortPath:
             return None
         if (params := _parameters(bind, statement)) is None or (read := self._find(command.sql, params)) is None:
             return None
+        self._sql = command.leading_comment + command.sql
         return None if statement.is_described and statement.columns != read.known.columns else read
 
     def _find(self, sql: str, params: Row) -> ReadRun | StepRun | None:
@@ -189,7 +190,7 @@ class ShortPath:
         await read.start(
             session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
         )
-        if (rows := read.finish()) is None:
+        if (rows := read.finish(session.transactions.requester.loops)) is None:
             return False
         channel = session.channel
         channel.skip(self._length)

@@ -7,6 +7,7 @@ from typing import Any
 
 import psutil
 import psycopg
+import pytest
 
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer
@@ -15,7 +16,7 @@ Connection = psycopg.Connection[Any]
 
 WITHOUT_ROWS = """pg_stat_replication pg_replication_slots pg_stat_replication_slots pg_stat_wal_receiver pg_stat_io
     pg_stat_slru pg_stat_subscription pg_stat_user_functions pg_stat_progress_vacuum pg_stat_progress_create_index
-    pg_stat_recovery_prefetch pg_ls_waldir() pg_ls_tmpdir(1663) pg_stat_get_progress_info('VACUUM')"""
+    pg_stat_recovery_prefetch pg_ls_tmpdir(1663) pg_stat_get_progress_info('VACUUM')"""
 WITH_NULLS = """pg_stat_archiver pg_stat_bgwriter pg_stat_checkpointer pg_stat_wal
     pg_control_checkpoint() pg_current_wal_lsn() age('3'::xid) mxid_age('1')"""
 
@@ -25,6 +26,7 @@ def test_what_the_store_lacks_has_no_rows_or_no_values(connection: Connection) -
     assert {*connection.execute(f"SELECT {counts}").fetchall()[0]} == {0}
     (row,) = connection.execute(f"SELECT * FROM {', '.join(WITH_NULLS.split())}")
     assert {*row} == {None}
+    assert connection.execute("SELECT sum(size) FROM pg_ls_waldir()").fetchall() == [(0,)]
     conflicts = "SELECT confl_lock FROM pg_stat_database_conflicts WHERE datname = current_database()"
     assert connection.execute(conflicts).fetchall() == [(None,)]
 
@@ -35,6 +37,23 @@ def test_no_column_is_null_for_which_postgres_exporter_would_drop_a_database(con
         tup_returned, tup_fetched, tup_inserted, tup_updated, tup_deleted, conflicts, temp_files, temp_bytes, deadlocks,
         blk_read_time, blk_write_time) FROM pg_stat_database WHERE datname = current_database()"""
     assert connection.execute(required).fetchall() == [(True, 0)]
+
+
+def test_the_start_of_the_counters_is_also_known_to_its_function(connection: Connection) -> None:
+    asked = "SELECT pg_stat_get_db_stat_reset_time(oid) < now() FROM pg_database WHERE datname = current_database()"
+    assert connection.execute(asked).fetchall() == [(True,)]
+
+
+@pytest.mark.parametrize("prepare", [False, True])
+def test_a_statement_is_shown_with_its_comments(server: SqlServer, connection: Connection, prepare: bool) -> None:
+    connection.execute("CREATE TABLE IF NOT EXISTS commented (id int PRIMARY KEY)")
+    shown = "SELECT query FROM pg_stat_activity WHERE pid = %s"
+    with server.connect() as other:
+        for view in ("cart", "cart", "cart", "pay"):  # a repeated statement takes the short path
+            sql = f'/*pga_context={{"view": "{view}"}}*/\nSELECT id FROM commented WHERE id = 1 /*route=\'{view}\'*/'
+            other.execute(sql, prepare=prepare)
+            ((query,),) = connection.execute(shown, [other.info.backend_pid])
+            assert query.replace(" /*", "/*") == sql.replace(" /*", "/*")  # the space before a final comment may go
 
 
 def test_the_limits_that_pg_activity_shows_are_known(connection: Connection) -> None:

@@ -65,8 +65,8 @@ class PgwireServer:
         self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._links = Links(self._answer)
         self._statistics_views = StatisticsViews(self._links)
-        self._cumulative_views = CumulativeViews(self._links)
         self._table_views = TableViews(self._links)
+        self._cumulative_views = CumulativeViews(self._links)
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT. It then closes its links, upon which the nodes roll back the
