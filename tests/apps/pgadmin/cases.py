@@ -10,7 +10,6 @@ import os
 import re
 import socket
 import subprocess
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -132,8 +131,12 @@ class PgAdmin:
         """Waits for the statement that a tab has started, and returns its rows, or its message."""
         if not started["data"]["status"]:
             raise Failure(started["data"]["result"])
-        while (polled := self.ask(f"/sqleditor/poll/{tab}")["data"])["status"] == "Busy":
-            time.sleep(0.05)
+
+        def finished():
+            polled = self.ask(f"/sqleditor/poll/{tab}")["data"]
+            return polled["status"] != "Busy" and polled
+
+        polled = eventually(finished)
         if polled["status"] != "Success":
             raise Failure(polled["result"])
         return polled
