@@ -10,7 +10,6 @@ import os
 import re
 import socket
 import subprocess
-import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -20,10 +19,10 @@ from waiting import eventually
 # The first two have hundreds of nodes that are PostgreSQL's own. Only a superuser may read the third.
 SKIPPED = {"coll-catalog", "coll-cast", "coll-subscription"}
 OUR_OBJECTS = {"database": "shop", "role": "developer", "schema": "sales"}  # it opens no others of these kinds
-# These fields have object ids, or describe the server: its superuser, and the defaults of autovacuum.
+# These fields have object ids or estimates, or describe the server: its superuser, and the defaults of autovacuum.
 IGNORED_FIELD = re.compile(
     r".*(oid|_id|relid|typid|namespace)|did|scid|tid|conindid|xmin|references|typarray|typowner|rolmembers"
-    r"|vacuum_(table|toast)"
+    r"|vacuum_(table|toast)|reltuples|rows_cnt"
 )
 CHARTS = "session_stats,tps_stats,ti_stats,to_stats,bio_stats"
 QUERIES = (
@@ -132,8 +131,12 @@ class PgAdmin:
         """Waits for the statement that a tab has started, and returns its rows, or its message."""
         if not started["data"]["status"]:
             raise Failure(started["data"]["result"])
-        while (polled := self.ask(f"/sqleditor/poll/{tab}")["data"])["status"] == "Busy":
-            time.sleep(0.05)
+
+        def finished():
+            polled = self.ask(f"/sqleditor/poll/{tab}")["data"]
+            return polled["status"] != "Busy" and polled
+
+        polled = eventually(finished)
         if polled["status"] != "Success":
             raise Failure(polled["result"])
         return polled
@@ -163,7 +166,7 @@ def use_query_tool(pgadmin, database):
             polled = pgadmin.query(tab, sql)
             columns = [column["name"] for column in polled["colinfo"] or ()]
             record_answer(f"query tool: {sql}", [columns, polled["result"], polled["transaction_status"]])
-    record("query tool: a result can be edited", pgadmin.query(tab, QUERIES[0])["can_edit"])
+    record("query tool: a result can be edited", pgadmin.query(tab, QUERIES[0])["colinfo"][0].get("is_editable"))
     try:
         pgadmin.query(tab, "SELECT missing FROM sales.orders")
     except Failure as failure:
