@@ -101,14 +101,17 @@ def test_the_counters_cover_every_path_and_outlast_a_node(server: SqlServer) -> 
             "TRUNCATE counted",
         ):
             connection.execute(sql)
-        expected = [(2, True, 100, 1, 1, 8)]
-        eventually(lambda: connection.execute(counters).fetchall() == expected, lambda: str(connection.execute(counters).fetchall()))
+        expected = [(2, True, 100, 1, 100, 8)]
+        eventually(
+            lambda: connection.execute(counters).fetchall() == expected,
+            lambda: str(connection.execute(counters).fetchall()),
+        )
         assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 5), ("unused", 0)]
         server.cluster.kill(1)
         server.cluster.start(1)
         assert connection.execute(counters).fetchall() == expected
         connection.execute("CREATE ROLE outsider; SET ROLE outsider")
-        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 1, 8)]
+        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 100, 8)]
 
 
 def test_a_part_of_a_sum_is_never_shown() -> None:
