@@ -99,8 +99,9 @@ def imported(text: str, module: str, is_package: bool = False) -> Iterator[str]:
 
 
 def sleeps(text: str, module: str) -> list[str]:
-    """Reports sleeps in tests. Only the end-to-end tests and their helpers may sleep."""
-    if not is_within(module, "tests") or is_within(module, "tests.e2e") or is_within(module, "tests.support"):
+    """Reports sleeps in tests. Only the end-to-end tests and the helpers of tests may sleep."""
+    may_sleep = any(is_within(module, package) for package in ("tests.e2e", "tests.support", "tests.apps.shared"))
+    if may_sleep or not is_within(module, "tests"):
         return []
     calls = (node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Call))
     return [f"line {call.lineno} sleeps" for call in calls if ast.unparse(call.func) in ("time.sleep", "sleep")]
