@@ -20,6 +20,7 @@ from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.gateway.base.loops import LoopFinder
+from nodes.gateway.base.table_counters import TableCounters
 from nodes.gateway.base.totals import Totals
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -82,6 +83,7 @@ class StatementStatistics:
         self.totals = totals
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
+        self.tables = TableCounters(table_of)
         self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
         self._table_of = table_of
         self._role_name = role_name
@@ -143,6 +145,8 @@ class StatementStatistics:
             # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
+                if bound.fragments and not is_failed:
+                    self.tables.record_fragment(next(iter(bound.fragments.values())), bound.rows_read)
 
     def record_end(self, bound: BoundStatement, user: int, error: StoreError | None) -> None:
         """Counts the end of the transaction that has run `bound`, unless it is an SQL session's, which does that."""
@@ -201,12 +205,13 @@ class StatementStatistics:
 
     def tick(self, now: int) -> None:
         """Closes the period when its time is up, unless it is empty."""
-        if now % PERIOD_TICKS == 0 and (self._statements or self._loops):
+        if now % PERIOD_TICKS == 0 and (self._statements or self._loops or not self.tables.is_empty):
             self._period_id += 1
             statements = list(self._statements.values())
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
             period.scans = list(self._scans.values())
             period.loops = list(self._loops.values())
+            period.tables = self.tables.take()
             self._closed.append((now, period))
             self._statements = {}
             self._first_of_text = {}

@@ -131,7 +131,8 @@ class ShardReads:
     """Runs the rounds of one statement, and has a shard check the (id, version) pairs that it relies on.
 
     `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
-    table id and shard, for the statistics; it is a write if there was one.
+    table id and shard, for the statistics; it is a write if there was one. `scanned` has the rows by table id that it
+    has read without a key, and `searched` the ids that it has read by key.
     """
 
     def __init__(self, statements: StatementProcessor, access: ShardAccess, user: int, deadline: int) -> None:
@@ -148,6 +149,8 @@ class ShardReads:
         self._written: set[int] = set()  # see `will_write`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
+        self.scanned: dict[int, int] = {}
+        self.searched: dict[int, None] = {}
         self._rounds = access  # runs all other rounds; `check` replaces it for a while
         self._entries: tuple[tuple[int, int], ...] = ()  # all (id, version) pairs that it relies on
         self._unvalidated: tuple[tuple[int, int], ...] = ()  # those that no shard has checked yet
@@ -175,6 +178,12 @@ class ShardReads:
     def accesses(self) -> list[tuple[int, Fragment]]:
         """Returns `touched` with the numbers of the shards."""
         return [(int(shard[1:]), fragment) for (_, shard), fragment in self.touched.items()]
+
+    def record(self, is_further_part: bool = False) -> None:
+        """Passes what the statement has used to the statistics."""
+        statistics = self.statements.statistics
+        statistics.record_access(self.accesses())
+        statistics.tables.record_reads(self.scanned, self.searched, is_further_part)
 
     def will_write(self, table: TableDef) -> None:
         """Notes that the statement will write the table, although it first searches a snapshot, which takes no locks.
@@ -205,6 +214,10 @@ class ShardReads:
             for fragment in fragments:
                 if fragment.tables and (fragment.writes or (fragment.tables[0][0], shard) not in self.touched):
                     self.touched[fragment.tables[0][0], shard] = fragment
+                if fragment.is_scan:
+                    self.scanned.setdefault(fragment.tables[0][0], 0)
+                elif fragment.sql and fragment.tables and not fragment.writes:
+                    self.searched[fragment.tables[0][0]] = None
         if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
             if not at_snapshot:
@@ -228,8 +241,10 @@ class ShardReads:
         if any(parts.values()):
             self.grants = []
         by_shard = {shard: decoded(encoded) for shard, encoded in answers.items()}
-        for shard, fragments in parts.items() if self.rows_by_table else ():
+        for shard, fragments in parts.items() if self.rows_by_table or self.scanned else ():
             for fragment, answer in zip(fragments, by_shard[shard], strict=False):
+                if fragment.is_scan:
+                    self.scanned[fragment.tables[0][0]] += answer.scanned
                 if fragment.tables and fragment.tables[0][0] in self.rows_by_table:
                     self.rows_by_table[fragment.tables[0][0]] += answer.scanned
         return by_shard

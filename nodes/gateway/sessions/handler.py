@@ -549,7 +549,7 @@ def _shown(command: SqlCommand) -> str:
         return "<malformed statement>"
     if command.kind == CommandKind.UTILITY and command.manages_roles:
         return command.tag
-    return without_password(command.sql[:SHOWN_CHARACTERS])
+    return command.leading_comment + without_password(command.sql[:SHOWN_CHARACTERS])
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

@@ -166,13 +166,15 @@ class SqlSession:
         statement_start_ms = 0 if self._statement_at_ms is None else epoch_offset_ms + self._statement_at_ms
         is_working = self._is_active or block is not None
         transaction_start_ms = statement_start_ms if block is None else block.now_us // 1000
+        comment = self.transactions.requester.comment
+        shown_sql = f"{self._current_sql}/*{comment}*/"[:SHOWN_CHARACTERS] if comment else self._current_sql
         return SessionState(
             state="active" if self._is_active else idle,
             state_ms=now_ms - self._changed_at_ms,
             application=self.settings["application_name"][:64],
-            statement=self._current_sql if is_working else "",
+            statement=shown_sql if is_working else "",
             transaction=block.txn.id if block and block.txn else self.channel.running_txn,
-            last_statement="" if is_working else self._current_sql,
+            last_statement="" if is_working else shown_sql,
             transaction_start_ms=transaction_start_ms if is_working else 0,
             statement_start_ms=statement_start_ms,
             state_change_ms=epoch_offset_ms + self._changed_at_ms,
@@ -527,8 +529,6 @@ class SqlSession:
             return "on" if self.transactions.current_block().is_read_only else "off"
         if name == guc.ISOLATION:
             return self.transactions.isolation
-        if name == "all":
-            raise NotSupported("SHOW ALL: read pg_settings")
         if name == "txstore.transaction":
             block = self.transactions.block
             return "" if block is None or block.txn is None else block.txn.id

@@ -132,6 +132,7 @@ class ShortPath:
         params = _parameters(bind, statement)
         if params is None or (read := self._find(command.sql, statement.comment, params)) is None:
             return None
+        self._sql = command.leading_comment + command.sql
         return None if statement.is_described and statement.columns != read.known.columns else read
 
     def _find(self, sql: str, comment: str, params: Row) -> ReadRun | StepRun | None:

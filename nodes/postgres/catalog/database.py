@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 from nodes.postgres.catalog import privileges
 from nodes.postgres.catalog.altering import alter_table_sql
-from nodes.postgres.catalog.bodies import adapted_function
+from nodes.postgres.catalog.bodies import adapted_function, with_bounded_memory
 from nodes.postgres.catalog.collations import fold
 from nodes.postgres.catalog.databases import listing_sql
 from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keywords
@@ -598,7 +598,7 @@ class EmbeddedDatabase:
         if entry.kind == EntryKind.TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
             return ""
         if entry.kind in ROUTINES:
-            script = entry.script if self._is_for_tools else adapted_function(entry.script)
+            script = with_bounded_memory(entry.script if self._is_for_tools else adapted_function(entry.script))
             if self.connection.database.startswith(CACHE_DATABASE):
                 script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
             return f"SET LOCAL check_function_bodies = off; {script}"
@@ -608,6 +608,8 @@ class EmbeddedDatabase:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
         if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name):
             return f"CALL txstore_create_temp_schema('{entry.short_name}')"
+        if entry.kind == EntryKind.SCHEMA and self._is_for_tools:
+            return f"{entry.script}; CALL txstore_renumber_schema({quote_literal(entry.sql_name)}, {table_oid(entry)})"
         if refresh := refresh_sql(entry):  # refreshing a materialized view would run its query
             populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
             entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
@@ -691,8 +693,8 @@ class EmbeddedDatabase:
         """
         if self._has_new_objects:
             loaded = filter(None, map(self.entries.table, self._unlisted))
-            table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == EntryKind.TABLE}
-            for id, obj in self.read_objects([id for id in table_ids if id not in self._objects]).items():
+            fixed_ids = {str(table_oid(entry)) for entry in loaded if entry.kind in (EntryKind.TABLE, EntryKind.SCHEMA)}
+            for id, obj in self.read_objects([id for id in fixed_ids if id not in self._objects]).items():
                 if id not in self._objects:
                     self._add_object(id, obj)
             self._unlisted.clear()
@@ -871,7 +873,9 @@ def type_id(entry: TableDef) -> int:
 
 
 def table_oid(entry: TableDef) -> int:
-    """Returns the id that a table has in pg_class. Other relations have different ones in each embedded database."""
+    """Returns the id that a table has in pg_class, or that tools see for a schema. Other relations have different ones
+    in each embedded database.
+    """
     return FIRST_TABLE_ID + (entry.first_id or entry.id)
 
 

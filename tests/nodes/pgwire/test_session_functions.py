@@ -66,13 +66,13 @@ def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection
         "upper(current_setting('application_name'))": "IT'S ME",
         "current_setting('transaction_isolation') || current_setting('transaction_read_only')": "read committedon",
         "setting FROM pg_settings WHERE name = 'statement_timeout'": "120000",
-        "count(*) FROM pg_settings WHERE name = 'shared_buffers'": 0,
+        "count(*) FROM pg_settings WHERE name = 'wal_buffers'": 0,
         "max(datname) FROM pg_database WHERE has_database_privilege(datname, 'connect')": "txstore",
         "DISTINCT catalog_name::text FROM information_schema.schemata": "txstore",
         "usename FROM pg_user WHERE usename = current_user": "reader",
         "has_table_privilege(user, 'seen', 'select') AND NOT has_table_privilege('seen', 'insert')": True,
         "count(*) FROM pg_tables WHERE tableowner = current_user": 0,
-        "n_live_tup FROM pg_stat_user_tables WHERE relname = 'seen'": None,
+        "n_dead_tup FROM pg_stat_user_tables WHERE relname = 'seen'": None,
     }
     server.add_users()
     connection.execute("CREATE TABLE seen ()")

@@ -12,6 +12,7 @@ import logging
 import resource
 import secrets
 import signal
+import time
 from collections import Counter
 from contextlib import suppress
 from functools import partial
@@ -38,6 +39,7 @@ from txstore.server.pgwire.cumulative_views import CUMULATIVE_SETS, CumulativeVi
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
 from txstore.server.pgwire.statistics_views import StatisticsViews
+from txstore.server.pgwire.table_views import TableViews
 from txstore.server.state import follower
 
 MAX_UNAUTHENTICATED = 256
@@ -55,6 +57,7 @@ class PgwireServer:
 
     def __init__(self, certificate: ServerCertificate | None) -> None:
         self._certificate = certificate
+        self._start_ms = round(time.time() * 1_000)
         self._requires_tls = settings.DATA_DIR.host() is not None
         self._tasks: dict[FrontendChannel, asyncio.Task[None]] = {}
         # The connections that have not logged in, and their addresses.
@@ -62,6 +65,7 @@ class PgwireServer:
         self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._links = Links(self._answer)
         self._statistics_views = StatisticsViews(self._links)
+        self._table_views = TableViews(self._links)
         self._cumulative_views = CumulativeViews(self._links)
 
     async def serve(self, address: str, port: int) -> None:
@@ -163,7 +167,9 @@ class PgwireServer:
         while not pid or self._links.find(pid) is not None:
             pid = secrets.randbelow(2**31)
         database = parameters.get("database") or account.name
-        request = relay.Open(pid, account, database, startup.startup_settings(parameters), admin_client.cancel_key(pid))
+        endpoints = relay.Endpoints(channel.address, channel.server_address, channel.server_port, self._start_ms)
+        initial_settings = startup.startup_settings(parameters)
+        request = relay.Open(pid, account, database, initial_settings, admin_client.cancel_key(pid), endpoints)
         session = Relay(link, channel, request)
         try:
             return await session.is_answered
@@ -191,6 +197,8 @@ class PgwireServer:
                 return await self._cumulative_views.answer(question)
             case relay.ReadClusterRows():
                 return await self._statistics_views.answer(question)
+            case relay.ReadTableRows(wanted, scope):
+                return await self._table_views.answer(wanted, scope)
             case relay.CheckAccount(account):
                 return await users.recheck(account)
             case relay.EditRoles(account):

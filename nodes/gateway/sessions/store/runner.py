@@ -30,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.gateway.base.restarts import Reason, mark_as_writes, with_restarts
+from nodes.gateway.base.table_scope import table_scope
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
 from nodes.gateway.sessions.store.result_sets import ResultSet
@@ -43,7 +44,7 @@ from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, Result
 from txstore.protocol import effects
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect, EffectKind
-from txstore.protocol.relay import ReadClusterRows
+from txstore.protocol.relay import Endpoints, ReadClusterRows, ReadTableRows
 from txstore.protocol.requests import (
     END_OF_SHARD,
     LEFT_OUT,
@@ -98,6 +99,7 @@ class SessionRunner:
         self._apply = apply
         self._left_out: list[dict[str, str]] = []  # the last warnings that the catalogs lack an object
         self._sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
+        self.endpoints = Endpoints()  # set before the first statement
         self._facts = ""  # the last `Statement.session`, unless it is outdated
         self._facts_key = (0, False, "")  # what `_facts` depends on
         self._rows_memory: list[object] = []  # counts the present statement's `cluster_rows` for the user
@@ -366,6 +368,7 @@ class SessionRunner:
         if self._facts and key == self._facts_key and not self._locks.is_in_use:
             return self._facts
         facts = self._settings.facts(is_read_only, isolation) | self._locks.facts()
+        facts["endpoints"] = self.endpoints
         facts["sequences"] = self._sequences
         facts["temp"] = self._settings.context.temp_schema or None
         encoded = msgspec.json.encode(facts).decode()
@@ -472,13 +475,22 @@ class SessionRunner:
         roles = self._gateway.statements.authorizer.visible_roles(self._user.account.id, self._settings.context)
         interrupts = self._transactions.interrupts
         interrupts.begin_request()
-        answer = self._user.link.call(ReadClusterRows(wanted, roles))
+        answer = self._user.link.call(self._question(wanted, roles))
         rows = msgspec.convert(await interrupts.wait(answer, answer.cancel), ClusterRows)
         self._rows_memory.append(self._user.hold_while_referenced(sum(map(getsizeof, rows.sets.values()))))
         self._user.check_memory_limit()
         statement.cluster_rows = (statement.cluster_rows or {}) | rows.sets
         for gap in rows.gaps:
             self._warn("WARNING", "01000", f"the statistics views are incomplete: {gap}")
+
+    def _question(self, wanted: RowSet, roles: list[int] | None) -> ReadClusterRows | ReadTableRows:
+        """Returns the question for a set of rows. `roles` is the result of `Authorizer.visible_roles`."""
+        if wanted not in (RowSet.SIZES, RowSet.TABLES):
+            return ReadClusterRows(wanted, roles)
+        context = self._settings.context
+        holds = self._gateway.statements.authorizer.privilege_test(self._user.account.id, context)
+        scope = table_scope(self._gateway.catalog, context.database, lambda *right: roles is None or holds(*right))
+        return ReadTableRows(wanted, scope)
 
     def _send_notices(self, notices: list[dict[str, str]]) -> None:
         left_out = [notice for notice in notices if notice.get("sqlstate") == LEFT_OUT]
@@ -560,8 +572,12 @@ class SessionRunner:
 
     async def evaluate(self, command: SqlCommand, params: Params) -> str | None:
         """Returns the only value of a SELECT, which takes no locks unless the block has changed the schema."""
-        value: str | None = (await self._look_up(command, self._statement(command, params)))[0].rows[0][0]
+        value: str | None = (await self.select(command, params)).rows[0][0]
         return value
+
+    async def select(self, command: SqlCommand, params: Params) -> Result:
+        """Works like `evaluate`, for a SELECT whose rows fit into one page."""
+        return (await self._look_up(command, self._statement(command, params)))[0]
 
     async def _look_up(self, command: SqlCommand, statement: Statement) -> list[Result]:
         """Runs a statement as a read without locks.
