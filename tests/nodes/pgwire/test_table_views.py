@@ -110,7 +110,8 @@ def test_the_counters_cover_every_path_and_outlast_a_node(server: SqlServer) -> 
         server.cluster.kill(1)
         server.cluster.start(1)
         assert connection.execute(counters).fetchall() == expected
-        connection.execute("CREATE ROLE outsider; SET ROLE outsider")
+        connection.execute("CREATE ROLE outsider")
+        connection.execute("SET ROLE outsider")
         assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 100, 8)]
 
 

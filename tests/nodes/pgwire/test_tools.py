@@ -75,7 +75,7 @@ def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServe
     script = "CREATE TABLE dated (day date DEFAULT current_date);\n\\d dated\n\\dt+\n\\l+\n\\du\n"
     output = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=script)
     assert "CURRENT_DATE" in output
-    assert "0 bytes" not in output
+    assert "| 0 bytes | " in output  # the new table is empty
     assert "worker" not in output
 
 
