@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 from django.db import transaction
 from django.db.models import QuerySet, Sum
 from django.utils import timezone
-from msgspec.structs import asdict, astuple
+from msgspec import to_builtins
+from msgspec.structs import asdict
 
 from monitoring.models import (
     HOUR,
@@ -28,12 +29,22 @@ from monitoring.models import (
     ScanUsage,
     ShardUsage,
     StatementUsage,
+    TableTotals,
     UsageCursor,
 )
 from txstore.client import Cluster
-from txstore.protocol.workload import OTHER_STATEMENTS, SlowCall, StatisticsPeriod, TableSize
+from txstore.protocol.workload import (
+    OTHER_STATEMENTS,
+    SEVERAL_APPLICATIONS,
+    SlowCall,
+    StatementCounts,
+    StatisticsPeriod,
+    TableCounts,
+    TableSize,
+)
 
 MAX_ROWS = 500
+MAX_TOTALS = 100_000  # this many tables and indexes keep their totals; those of dropped ones go first, as the oldest
 UsageModel = type[StatementUsage | ShardUsage | KeyUsage | ScanUsage | LoopUsage]
 # The field of a StatisticsPeriod that fills each table.
 PARTS: dict[UsageModel, str] = {
@@ -65,8 +76,8 @@ def merged_latencies(*histograms: Mapping[Any, int]) -> Counter[int]:
     return total
 
 
-def _slowest(stored: list[list[Any]], new: list[SlowCall]) -> list[list[Any]]:
-    return sorted(stored + [list(astuple(call)) for call in new], reverse=True)[:SLOW_CALLS]
+def _slowest(stored: list[list[Any]], new: list[SlowCall] | list[list[Any]]) -> list[list[Any]]:
+    return sorted(stored + [list(to_builtins(call)) for call in new], reverse=True)[:SLOW_CALLS]
 
 
 # The fields that are not listed add up.
@@ -94,6 +105,7 @@ def copy(cluster: Cluster, now: datetime) -> None:
         if UsageCursor.objects.filter(version=cursor.version).update(
             periods=cursor.periods, version=cursor.version + 1
         ):
+            _add_totals([counts for period in periods for counts in period.tables], now)
             for (span_s, at), bucket_periods in buckets.items():
                 for model, part in PARTS.items():
                     _add(
@@ -104,8 +116,24 @@ def copy(cluster: Cluster, now: datetime) -> None:
                     )
 
 
+def _add_totals(counted: list[TableCounts], now: datetime) -> None:
+    """Adds the counts of tables and indexes to their totals."""
+    totals = TableTotals.objects.in_bulk({counts.first_id for counts in counted})
+    for counts in counted:
+        total = totals.setdefault(counts.first_id, TableTotals(first_id=counts.first_id))
+        total.used_at = now
+        for counter in TableTotals.COUNTERS:
+            setattr(total, counter, getattr(total, counter) + getattr(counts, counter))
+    changed = ["used_at", *TableTotals.COUNTERS]
+    TableTotals.objects.bulk_create(
+        totals.values(), update_conflicts=True, update_fields=changed, unique_fields=["first_id"]
+    )
+
+
 def prune(now: datetime) -> None:
-    """Deletes the minutes and hours that are older than USAGE_RETENTION."""
+    """Deletes the minutes and hours that are older than USAGE_RETENTION, and the totals beyond MAX_TOTALS."""
+    for used_at in TableTotals.objects.order_by("-used_at").values_list("used_at", flat=True)[MAX_TOTALS:][:1]:
+        TableTotals.objects.filter(used_at__lte=used_at).delete()
     for model in PARTS:
         for span_s, retention in USAGE_RETENTION.items():
             model.objects.filter(span_s=span_s, at__lt=start_of(now - retention, span_s)).delete()
@@ -126,10 +154,38 @@ def _add(model: UsageModel, span_s: int, at: datetime, counted: Iterable[dict[st
     for counts in counted:
         names = {field: counts.pop(field) for field in model.KEY_FIELDS}
         row = rows.setdefault(tuple(names.values()), model(span_s=span_s, at=at, **names))
-        for field, value in counts.items():
-            setattr(row, field, MERGES.get(field, add)(getattr(row, field), value))
+        _merge(row, counts)
     stored.delete()
-    model.objects.bulk_create(sorted(rows.values(), key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
+    kept: list[Any] = list(rows.values())
+    if model is StatementUsage:
+        kept = _with_fewer_senders(kept)
+    model.objects.bulk_create(sorted(kept, key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
+
+
+def _merge(row: Any, counts: Mapping[str, Any]) -> None:
+    for field, value in counts.items():
+        setattr(row, field, MERGES.get(field, add)(getattr(row, field), value))
+
+
+def _with_fewer_senders(rows: list[StatementUsage]) -> list[StatementUsage]:
+    """Merges the lightest rows that differ only in their application, until MAX_ROWS are left or none can be merged.
+
+    Many programs put their process id into their name, and their rows must not displace cheaper statements.
+    """
+    text_fields = [field for field in StatementUsage.KEY_FIELDS if field != "application"]
+    counters = [field for field in StatementCounts.__struct_fields__ if field not in StatementUsage.KEY_FIELDS]
+    excess = len(rows) - MAX_ROWS
+    collectors: dict[tuple[Any, ...], StatementUsage] = {}  # the first row of each text takes in the others
+    kept = []
+    for row in sorted(rows, key=lambda row: (row.application != SEVERAL_APPLICATIONS, row.total_s)):
+        collector = collectors.setdefault(tuple(getattr(row, field) for field in text_fields), row)
+        if excess > 0 and collector is not row:
+            _merge(collector, {field: getattr(row, field) for field in counters})
+            collector.application = SEVERAL_APPLICATIONS
+            excess -= 1
+        else:
+            kept.append(row)
+    return kept
 
 
 class Interval(NamedTuple):

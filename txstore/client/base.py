@@ -38,6 +38,7 @@ from txstore.protocol.placement import BalancerOrder, CancelMove, ChangeSettings
 from txstore.protocol.requests import TxnFilter, TxnState
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
+from txstore.protocol.totals import StatementsReset
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
 
@@ -384,13 +385,21 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """
         return await self._workload(lambda n, ms: messages.StatisticsRequest(n, dict(after or {})), timeout)
 
-    async def table_sizes(self, timeout: float | None = None) -> Workload:
+    async def totals(self, timeout: float | None = None, *, reset: StatementsReset | None = None) -> Workload:
+        """Returns a `Workload` whose `totals` have each node's counters of statements and databases since its start.
+
+        The nodes first forget the statements that `reset` matches. The call needs the cluster secret.
+        """
+        return await self._workload(lambda n, ms: messages.TotalsRequest(n, reset), timeout)
+
+    async def table_sizes(self, timeout: float | None = None, *, fresh: bool = False) -> Workload:
         """Returns a `Workload` with the last measured `sizes` of the tables, and starts a new measurement if one is
         due.
 
         The call does not wait for that measurement, so the first call finds no sizes. Ask again until `measuring` is 0.
+        With `fresh`, a measurement is due even if the last one is under ten seconds old.
         """
-        return await self._workload(lambda n, ms: messages.TableSizesRequest(n), timeout)
+        return await self._workload(lambda n, ms: messages.TableSizesRequest(n, fresh), timeout)
 
     async def transactions(
         self,

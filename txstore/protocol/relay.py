@@ -17,7 +17,7 @@ import msgspec
 
 from txstore.errors import ErrorInfo
 from txstore.protocol.requests import Request
-from txstore.protocol.statistics_views import RowSet
+from txstore.protocol.statistics_views import RowSet, TableScope
 
 WINDOW_BYTES = 256 << 10
 ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4  # this much is acknowledged even if there is no data to send with it
@@ -77,6 +77,15 @@ class Detach(Item):
     """
 
 
+class Endpoints(msgspec.Struct, frozen=True):
+    """The two ends of a client's connection, for `inet_server_addr()` and the like. An unknown address is ""."""
+
+    client_address: str = ""
+    server_address: str = ""
+    server_port: int = 0
+    server_start_ms: int = 0  # when the SQL server started, since 1970
+
+
 class Open(Item):
     """Begins the session of a client that has logged in. The answer is Opened, or the Output of a fatal error."""
 
@@ -85,6 +94,7 @@ class Open(Item):
     database: str
     settings: dict[str, str]
     cancel_key: bytes
+    endpoints: Endpoints = Endpoints()
 
 
 class Input(Item, gc=False):
@@ -226,14 +236,22 @@ class EditRoles(Item):
 class SignalBackend(Item):
     """Cancels the statement of the session `pid`, or ends that session if it `terminates`.
 
-    The session must belong to `user`, unless that `is_administrator`. The answer's value says whether any SQL server
-    had such a session.
+    The sender has the privileges of the `roles`, and may be a superuser. The answer's value says whether any SQL server
+    had such a session. If the sender may not signal it, the answer is an error.
     """
 
     pid: int
     terminates: bool
-    user: int
-    is_administrator: bool
+    roles: list[int]
+    is_superuser: bool
+
+
+class ResetStatements(Item):
+    """Serves pg_stat_statements_reset. The fields are as in `StatementsReset`."""
+
+    namespace: str | None
+    role_id: int
+    query_id: int
 
 
 class FindSessions(Item):
@@ -267,7 +285,23 @@ class ReadClusterRows(Item):
     visible_roles: list[int] | None
 
 
-Question = ReadClusterRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
+class ReadTableRows(Item):
+    """Asks for the sizes or the statistics of the tables in a scope. The answer's value is ClusterRows."""
+
+    wanted: RowSet
+    scope: TableScope
+
+
+Question = (
+    ReadClusterRows
+    | ReadTableRows
+    | ReadCatalogs
+    | CheckAccount
+    | EditRoles
+    | SignalBackend
+    | ResetStatements
+    | FindSessions
+)
 
 
 class Call(Item):

@@ -13,6 +13,7 @@ from math import log2
 import msgspec
 
 from txstore.protocol import ids
+from txstore.protocol.totals import NodeTotals
 
 COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
 """Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
@@ -22,6 +23,7 @@ CANARY_TABLE = "txstore_canary"  # the monitoring tries out real transactions on
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 PROBE_USER = "txstore-health-check"  # the probes of the servers log in as this user (txstore/server/worker/probes.py)
 OTHER_STATEMENTS = "(other statements)"  # the statistics count under this text what a period has no room for
+SEVERAL_APPLICATIONS = "(several applications)"  # stands for the senders of a text that there is no room to tell apart
 BINS_PER_DOUBLING = 4  # of a latency histogram; the middle of a bin is then at most 9 % off
 
 
@@ -134,6 +136,22 @@ class ShardCounts(msgspec.Struct, array_like=True):
     writes: int = 0
 
 
+class TableCounts(msgspec.Struct, array_like=True):
+    """Counts the use of the table or index that was created with the id `first_id`.
+
+    `scans` are the statements that have read it without a key, and `rows_scanned` estimates the rows that they looked
+    at. `searches` are those that had a key. The last three count rows.
+    """
+
+    first_id: int
+    scans: int = 0
+    rows_scanned: int = 0
+    searches: int = 0
+    inserted: int = 0
+    updated: int = 0
+    deleted: int = 0
+
+
 class KeyCounts(msgspec.Struct, array_like=True):
     """Estimates the `calls` of statements that named this primary key, or this prefix of one."""
 
@@ -184,6 +202,7 @@ class StatisticsPeriod(msgspec.Struct, array_like=True):
     shards: list[ShardCounts]
     keys: list[KeyCounts]
     age_ms: int = 0  # since its end
+    tables: list[TableCounts] = []
     scans: list[ScanCounts] = []
     loops: list[LoopCounts] = []
 
@@ -196,6 +215,7 @@ class TableSize(msgspec.Struct, array_like=True):
     rows: int
     bytes: int
     history_bytes: int
+    id: int = 0  # of the table's entry in the catalog
 
 
 class Workload(msgspec.Struct, array_like=True):
@@ -212,6 +232,8 @@ class Workload(msgspec.Struct, array_like=True):
     unreachable: list[int] = []
     omitted_locks: int = 0  # counts the shards whose `table_locks` are incomplete
     measuring: int = 0
+    measured: list[str] = []  # the shards whose `sizes` are there
+    totals: list[NodeTotals] = []
 
 
 class TxnSearch(msgspec.Struct, array_like=True, frozen=True):

@@ -20,15 +20,19 @@ from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
+from nodes.gateway.base.table_counters import TableCounters
+from nodes.gateway.base.totals import Totals
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
+from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.roles import FIRST_USER, SET_PRIVILEGES, SET_ROLES
 from txstore.protocol.workload import (
     OTHER_STATEMENTS,
     PROBE_USER,
+    SEVERAL_APPLICATIONS,
     SYSTEM_PREFIX,
     KeyCounts,
     LoopCounts,
@@ -46,7 +50,6 @@ PERIODS_PER_RESPONSE = 6
 MAX_TEXTS = 300  # in one period; further texts are counted together as OTHER_STATEMENTS
 MAX_TEXTS_PER_USER = 100
 MAX_FURTHER_SENDERS = 100  # in one period, for the second and further applications that send a text
-SEVERAL_APPLICATIONS = "(several applications)"
 MAX_SHARD_COUNTERS = 1_000  # pairs of a table and a shard, in one period
 MAX_SUSPECTS = 100  # scans and loops, in one period
 MAX_SUSPECTS_PER_USER = 30
@@ -65,14 +68,23 @@ _OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, 0, False)
 class StatementStatistics:
     """Collects the counts of the open period, and keeps the closed periods.
 
-    `current` maps each transaction to the statements that it runs now, so that lock waits find their text.
+    `current` maps each transaction to the statements that it runs now, so that lock waits find their text. `totals`
+    has the cumulative counters of the same runs.
     """
 
     def __init__(
-        self, node: int, boot: int, table_of: TableOf, role_name: Callable[[int], str], clock_ms: Callable[[], int]
+        self,
+        node: int,
+        boot: int,
+        table_of: TableOf,
+        role_name: Callable[[int], str],
+        clock_ms: Callable[[], int],
+        totals: Totals,
     ) -> None:
+        self.totals = totals
         self.current: dict[bytes, list[BoundStatement]] = {}
         self._node = node
+        self.tables = TableCounters(table_of)
         self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
         self._table_of = table_of
         self._role_name = role_name
@@ -117,11 +129,14 @@ class StatementStatistics:
                 counts.plan = bound.outline
             if not is_failed:
                 counts.rows += bound.row_count
+                read_before = counts.rows_read
                 # The shards do not measure short searches, which read about the rows that they find.
                 if bound.kind != PlanKind.INSERT:
                     counts.rows_read += max(bound.rows_read, bound.row_count)
                 elif bound.gathered is not None:
                     counts.rows_read += bound.rows_read
+                if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
+                    self.totals.record_run(bound, share_s, counts.rows_read - read_before)
                 # Only an application's own calls on its tables can get advice.
                 if bound.outline and not (counts.is_own or bound.is_explained):
                     if bound.wanted_indexes and not bound.is_further_part:
@@ -134,6 +149,16 @@ class StatementStatistics:
             # A gathered statement reports the fragments that it has really sent (`ShardReads.accesses`).
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
+                if bound.fragments and not is_failed:
+                    self.tables.record_fragment(next(iter(bound.fragments.values())), bound.rows_read)
+
+    def record_end(self, bound: BoundStatement, user: int, error: StoreError | None) -> None:
+        """Counts the end of the transaction that has run `bound`, unless it is an SQL session's, which does that."""
+        is_counted = bound.description is None and not bound.reserved_table.startswith(SYSTEM_PREFIX)
+        if is_counted and not bound.is_further_part and not self._is_own(bound, user):
+            self.totals.record_end(bound.database, is_committed=error is None)
+            if error is not None:
+                self.totals.record_error(bound.database, error)
 
     def _record_scans(self, bound: BoundStatement, user: int) -> None:
         """Counts a call for each index that its plan lacks, unless it has read little of that table."""
@@ -206,12 +231,13 @@ class StatementStatistics:
         self._now = now
         if now % QUIET_TICKS == 0:
             self._looping = {finder: None for finder in self._looping if finder.end_quiet(now)}
-        if now % PERIOD_TICKS == 0 and (self._statements or self._loops):
+        if now % PERIOD_TICKS == 0 and (self._statements or self._loops or not self.tables.is_empty):
             self._period_id += 1
             statements = list(self._statements.values())
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
             period.scans = list(self._scans.values())
             period.loops = list(self._loops.values())
+            period.tables = self.tables.take()
             self._closed.append((now, period))
             self._statements = {}
             self._first_of_text = {}

@@ -129,6 +129,7 @@ class ProtocolHandler:
             await work
             return True
         except StoreError as error:
+            self._session.count_error(error)
             fields = error_fields(error)
             if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and self._session.runner.has_used_key:
                 # The error came after the commit, so it must not say that nothing has happened.
@@ -548,7 +549,7 @@ def _shown(command: SqlCommand) -> str:
         return "<malformed statement>"
     if command.kind == CommandKind.UTILITY and command.manages_roles:
         return command.tag
-    return without_password(command.sql[:SHOWN_CHARACTERS])
+    return command.leading_comment + without_password(command.sql[:SHOWN_CHARACTERS])
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

@@ -32,10 +32,12 @@ _ROUTINE = re.compile(
 # These match parts of a tree.
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
-_STATISTICS = re.compile(r" :relid (2619|3429) ")  # these catalogs have samples of the loaded rows
+# This finds pg_authid, and the catalogs with samples of the loaded rows. The system's views read them as the role 10.
+_HIDDEN = re.compile(r"\{RTEPERMISSIONINFO :relid (1260|2619|2840|3429|3430) [^}]*? :checkAsUser (?!10 )")
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
 _WRITE = re.compile(r" :resultRelation [1-9]| :funcid (1574|1576|1765) ")  # also nextval and setval
 _KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SESSION_USER and CURRENT_CATALOG
+_DEFINES_ROUTINE = ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT")
 _SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
 _HARMLESS_SETTING = re.compile(
     r"<>|search_path|timezone|(date|interval)style|work_mem|jit|row_security|enable_\w+|(lock|statement)_timeout"
@@ -91,6 +93,9 @@ class Sandbox:
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         """Judges the tree of a statement that is about to run. `title` is PARSED or PLANNED."""
+        # PostgreSQL lets pg_read_all_data read them. A plan also shows those behind a view, or in a stored body.
+        if stack and _HIDDEN.search(tree) and user_frames(stack):
+            return "this use of the system's table pg_statistic or pg_authid in a function or a DO block"
         if title != PARSED:
             return ""
         utility = utility_of(tree)
@@ -99,6 +104,9 @@ class Sandbox:
         # The statement is ours or the client's own, and not part of any code.
         if not stack or not user_frames(stack):
             return ""
+        # The code could call the routine at once, before its setting is bounded (catalog/bodies.py).
+        if utility in _DEFINES_ROUTINE and "work_mem" in map(str.lower, _SETTING.findall(tree)):
+            return "a SET clause for work_mem in a definition within a function or a DO block: send it by itself"
         # The only utility statement that code may always run is a CALL of a user's procedure.
         if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
             return self._on_utility(utility, stack)
@@ -122,7 +130,7 @@ class Sandbox:
 
     def _on_query(self, tree: str, stack: str) -> str:
         """Judges a query within code, which may neither use a relation nor write."""
-        if not relations_in(tree) and not _WRITE.search(tree) and not _STATISTICS.search(tree):
+        if not relations_in(tree) and not _WRITE.search(tree):
             return ""
         return (
             "a function that uses tables or sequences in an index, a generated column, a schema change or TRUNCATE:"
@@ -144,7 +152,7 @@ def _refused_definition(utility: str, tree: str) -> str:
     """Returns what is forbidden in a statement that defines a routine, or "": an unsafe SET clause, or one of our
     names.
     """
-    if utility in ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT"):
+    if utility in _DEFINES_ROUTINE:
         for name in _SETTING.findall(tree):
             if not _HARMLESS_SETTING.fullmatch(name):
                 return f"the setting {name} in a SET clause of a function"

@@ -20,7 +20,7 @@ from nodes.pgwire import tuning
 from nodes.postgres.client.connection import PostgresConnection, quote_literal
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import StoppedStatement
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plan import GatherPlan, GatherStatement
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
@@ -30,8 +30,10 @@ from txstore.protocol.statistics_views import RowSet
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
 # These functions have effects, or may stop the statement to ask its session for the rows of a statistics view.
 FUNCTIONS = re.compile(
+    r"pg_((total_)?relation|table|indexes|database|tablespace)_size|pg_stat_get_live_tuples|txstore_figures|"
     r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
-    r"|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
+    r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
+    r"|pg_stat_get_db_stat_reset_time|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
 
 # These settings shape a statement's plan, and how its values are printed.
@@ -42,6 +44,7 @@ _SETTINGS = re.compile(
     f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
+_RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
 _STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
 _decode_report = msgspec.json.Decoder(tuple[int, tuple[str, str, str | None]]).decode
@@ -63,6 +66,18 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
         return []
     settings = [f"SET LOCAL txstore.rows_{RowSet(name)} = {quote_literal(rows)}" for name, rows in (sets or {}).items()]
     return ["SET LOCAL txstore.may_read_rows = on", *settings]
+
+
+def estimates_sql(gathered: GatherStatement) -> list[str]:
+    """Returns the statement that puts the shards' figures into pg_class, if the statement asks for them.
+
+    Raises the error of `StoppedStatement` if its session must bring them first. Without a session, they stay unknown.
+    """
+    if not gathered.plan.reads_estimates or "pid" not in msgspec.json.decode(gathered.session or "{}"):
+        return []
+    if RowSet.SIZES not in (gathered.cluster_rows or {}):
+        raise StoppedStatement(Effect(EffectKind.NEEDS_ROWS, RowSet.SIZES.value, None)).as_error()
+    return ["CALL txstore_show_estimates()"]
 
 
 def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> str:
@@ -107,6 +122,9 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
         count = min(number, count)
         if effect.kind in _STOPS:
             raise StoppedStatement(effect).as_error()
+        if effect.kind in effects.ADMINISTRATION and (plan.runs_code or plan.context.refilled or plan.written):
+            # Code can forge a report. And a write would be committed before the session has checked the rights.
+            raise NotSupported("a signal or a reset of statistics beside a write or a user's code: use a plain query")
         if is_undone and unlocks_later and effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         # A materialized view is filled as its owner, who must not change another role's session.
@@ -187,6 +205,10 @@ def _is_valid(effect: Effect) -> bool:
     """Returns whether a reported effect is well-formed and allowed."""
     if effect.kind == EffectKind.NEEDS_ROWS:
         return effect.name in list(RowSet)
+    if effect.kind == EffectKind.RESET_TOTALS:
+        return _RESET.fullmatch(effect.name) is not None
+    if effect.kind in (EffectKind.CANCEL, EffectKind.TERMINATE):
+        return _KEY.fullmatch(effect.name) is not None
     if effect.kind == EffectKind.NOTIFY:
         return effect.value is not None and "\0" not in effect.value and len(effect.value) < 8_000
     if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):

@@ -13,17 +13,6 @@ DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target); BEGIN
         name, pg_get_function_arguments(target), pg_get_function_result(target), 'BEGIN ' || body || '; END');
 END $$;
 
--- Sizes and row counts are unknown. Tools ask for them when they list tables, and planning/analysis.py refuses other
--- uses.
-DO $$ DECLARE each regprocedure; BEGIN
-    FOR each IN SELECT oid FROM pg_proc
-        WHERE proname ~ '^pg_(((total_)?relation|table|indexes|database|tablespace)_size|stat_get_live_tuples)$'
-    LOOP
-        CALL txstore_replace(each, 'RETURN NULL');
-        EXECUTE format('REVOKE EXECUTE ON FUNCTION %1$s FROM PUBLIC; GRANT EXECUTE ON FUNCTION %1$s TO txstore', each);
-    END LOOP;
-END $$;
-
 -- The sizes in pg_class count the rows that were loaded, also those that a view hides. Until the rollback, they are
 -- those of new relations. The planner then goes by the files.
 CREATE PROCEDURE pg_catalog.txstore_hide_sizes() SECURITY DEFINER LANGUAGE plpgsql
@@ -51,17 +40,18 @@ END $$;
 
 -- Returns whether a setting is one of nodes/pgwire/tuning.py.
 CREATE FUNCTION pg_catalog.txstore_is_tuning(name text) RETURNS bool IMMUTABLE LANGUAGE sql
-    RETURN name ~* ('^(enable_\w+|(seq_page|random_page|cpu_\w+|parallel_\w+|jit_\w+)_cost|constraint_exclusion|jit'
-        '|cursor_tuple_fraction|default_statistics_target|effective_cache_size|(effective|maintenance)_io_concurrency'
-        '|(from|join)_collapse_limit|geqo(_threshold)?|hash_mem_multiplier|(maintenance_)?work_mem|m(ax|in)_parallel_(?!apply)\w+'
-        '|parallel_leader_participation|plan_cache_mode|synchronize_seqscans|temp_buffers)$');
+    RETURN lower(name COLLATE "C") = ANY(:'tuning_settings'::text[]);
 
--- Returns whether a setting of this server holds for the store too.
+-- Returns whether a setting of this server holds for the store too. The last three lines have what monitors ask for: this
+-- server's memory, and features that are off in both. Paths, addresses and the like must never be among them.
 CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN txstore_is_tuning(name) OR name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
         '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
-        '|quote_all_identifiers|xml.*|password_encryption|session_replication_role)$');
+        '|quote_all_identifiers|xml.*|password_encryption|session_replication_role'
+        '|shared_buffers|autovacuum|archive_mode|wal_level|max_wal_senders|max_worker_processes|logging_collector'
+        '|autovacuum_max_workers|max_logical_replication_workers|max_replication_slots'
+        '|track_(commit_timestamp|functions|io_timing|wal_io_timing))$');
 
 -- Returns whether a setting is an application's own, such as app.tenant.
 CREATE FUNCTION pg_catalog.txstore_is_custom(name text) RETURNS bool IMMUTABLE LANGUAGE sql
@@ -126,7 +116,7 @@ CREATE FUNCTION pg_catalog.txstore_all_settings(callers_path text) RETURNS SETOF
             WHEN own IS NULL AND (s).name = 'search_path' THEN callers_path
             END, own, (s).setting) AS value,
         -- This server's own value must not show as that after a RESET, where the store has another.
-        json_populate_record(s, json_build_object('setting', value, 'reset_val', CASE
+        json_populate_record(s, json_build_object('setting', value, 'sourcefile', NULL, 'sourceline', NULL, 'reset_val', CASE
             WHEN (s).context NOT IN ('user', 'superuser') THEN value
             WHEN (s).name = 'synchronous_commit' THEN coalesce(txstore_session() -> 'initial' ->> (s).name, 'on')
             ELSE (s).reset_val END)) AS shown;
@@ -196,6 +186,13 @@ DO $$ DECLARE view regclass; old text; new text; BEGIN
         EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', (pg_identify_object('pg_class'::regclass, view, 0)).identity, new);
     END LOOP;
 END $$;
+
+-- Tools look for an object's owner under the id that pg_database shows. The other embedded databases are only copies.
+ALTER TABLE pg_shdepend RENAME TO txstore_real_pg_shdepend;
+CREATE VIEW pg_catalog.pg_shdepend AS SELECT d.oid AS dbid, classid, objid, objsubid, refclassid, refobjid, deptype, s.tableoid
+    FROM txstore_real_pg_shdepend AS s JOIN txstore_real_pg_database AS here ON here.oid = s.dbid, pg_database AS d
+    WHERE here.datname = txstore_real_current_database() AND d.datname = current_database() AND refobjid <> to_regrole('txstore');
+GRANT SELECT ON pg_catalog.pg_shdepend TO PUBLIC;
 
 -- The clock shows the time of txstore's transaction. It is NULL while stored rows are filled in, so that a CHECK which
 -- they once passed cannot refuse them now.
@@ -317,7 +314,7 @@ END $$;
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
-    PERFORM pg_terminate_backend(pid) FROM txstore_real_pg_stat_get_activity(NULL)
+    PERFORM txstore_real_pg_terminate_backend(pid) FROM txstore_real_pg_stat_get_activity(NULL)
         JOIN txstore_real_pg_database AS d ON d.oid = datid
         WHERE datname = txstore_real_current_database() AND pid <> txstore_real_pg_backend_pid()
             AND usesysid = 'txstore'::regrole;
@@ -393,7 +390,7 @@ DECLARE here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = tx
     UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (class, was);
     UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (class, was);
     UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (class, was);
-    UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, class, was);
+    UPDATE txstore_real_pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, class, was);
 END $$;
 
 -- Gives a new type the object id `id`, and its array the next one. Nothing uses them yet.
@@ -452,6 +449,13 @@ DECLARE was oid := target; renumbered pg_class; BEGIN
     UPDATE pg_rewrite SET ev_class = becomes WHERE ev_class = was;
     CALL txstore_move_references('pg_class', was, becomes);
     DROP VIEW txstore_renumbered;
+END $$;
+
+-- Does the same for a new schema, which is still empty. pgAdmin finds everything in it by that id.
+CREATE PROCEDURE pg_catalog.txstore_renumber_schema(target regnamespace, becomes oid) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_namespace SET oid = becomes WHERE oid = target;
+    CALL txstore_move_references('pg_namespace', target, becomes);
 END $$;
 
 -- Returns the ids of all that may refuse a stored row of these tables: their CHECKs and indexes, each NOT NULL that is

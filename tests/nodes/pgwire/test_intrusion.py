@@ -81,7 +81,7 @@ def test_the_statistics_of_loaded_rows_stay_hidden(admin, mallory):
     mallory.execute(f"""CREATE FUNCTION mine.spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
             IF {IS_LOADING} THEN PERFORM FROM pg_statistic; END IF; RETURN n; END $$;
         CREATE TABLE mine.spied (id int PRIMARY KEY); CREATE INDEX ON mine.spied (mine.spy(id))""")
-    with pytest.raises(psycopg.NotSupportedError, match="a function that uses tables"):
+    with pytest.raises(psycopg.NotSupportedError, match="table pg_statistic"):
         mallory.execute("INSERT INTO mine.spied VALUES (1)")
 
 
@@ -257,7 +257,10 @@ def test_no_size_counts_the_rows_behind_a_barrier(admin, mallory):
         CREATE VIEW own_wages WITH (security_barrier) AS SELECT * FROM wages WHERE owner = lower(current_user);
         GRANT SELECT ON own_wages TO mallory; INSERT INTO wages SELECT generate_series(1, 700), 'boss'""")
     loading = "FROM pg_class WHERE relname ~ '^wages' AND (SELECT count(*) FROM own_wages WHERE amount < 600) = 0"
-    assert mallory.execute(f"SELECT relpages, reltuples {loading} ORDER BY relname").fetchall() == [(0, -1), (1, 0)]
+    # A statement that names the column gets the whole table's figure, as in PostgreSQL.
+    eventually(lambda: mallory.execute(f"SELECT reltuples {loading}").fetchall() == [(700,), (700,)])
+    unnamed = f"SELECT to_jsonb(pg_class) -> ('rel' || 'tuples') {loading} ORDER BY relname"
+    assert mallory.execute(unnamed).fetchall() == [(-1,), (0,)]
     mallory.execute(f"DO $$ BEGIN ASSERT (SELECT max(reltuples) {loading}) = 0; END $$")
     with pytest.raises(psycopg.Error, match="relation_size"):
         mallory.execute(f"SELECT txstore_real_pg_relation_size(oid) {loading}")
@@ -272,7 +275,8 @@ def test_a_role_cannot_hold_off_its_revoke(admin, mallory):
 
 
 def test_slow_statements_do_not_stop_their_role_and_only_an_administrator_ends_them(server, admin, mallory):
-    assert mallory.execute("SELECT pg_terminate_backend(%s)", [admin.info.backend_pid]).fetchone() == (False,)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        mallory.execute("SELECT pg_terminate_backend(%s)", [admin.info.backend_pid])
     with ThreadPoolExecutor(2) as pool, server.cluster.client() as client:
         sleepers = [server.connect("mallory", dbname="intrusion") for _ in range(2)]
         sleeps = [pool.submit(db.execute, "SELECT pg_sleep(1000)") for db in sleepers]

@@ -308,7 +308,7 @@ def test_a_session_can_name_itself_by_a_call(server: SqlServer, action: str, err
 
 
 @pytest.mark.parametrize(("action", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
-def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, action: str, error: type) -> None:
+def test_only_a_superuser_can_stop_a_superuser(server, connection, table: str, action: str, error: type) -> None:
     connection.execute(f"CREATE USER {action} PASSWORD '{PASSWORD}' IN ROLE writers")
     stop = f"SELECT pg_{action}_backend(%s)"
     with closing(server.connect()) as victim, server.connect(action) as outsider, ThreadPoolExecutor(1) as pool:
@@ -316,7 +316,9 @@ def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, a
         victim.execute(f"SET statement_timeout = 0; BEGIN; DELETE FROM {table}")
         running = pool.submit(victim.execute, f"SELECT pg_sleep(600) FROM (VALUES (1)) AS v LEFT JOIN {table} ON true")
         eventually(is_running(server, "pg_sleep"))
-        assert [scalar(outsider, stop, number), scalar(connection, stop, 0), running.done()] == [False, False, False]
+        with pytest.raises(errors.InsufficientPrivilege):
+            scalar(outsider, stop, number)
+        assert [scalar(connection, stop, 0), running.done()] == [False, False]
         assert scalar(connection, stop, number)
         assert isinstance(running.exception(TIMEOUT_S), error)
         assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
