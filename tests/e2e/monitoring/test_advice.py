@@ -26,8 +26,7 @@ def test_the_dashboard_names_an_idle_blocker_and_a_hot_row(client: Cluster, web:
     web.start_beat()
     window = Window(browser, web.address, 1440, "light")
     window.log_in(web.password)
-    # The nodes may still know the loops of another file.
-    advice = window.page.locator(".tx-suggestion", has_not_text="N+1")
+    advice = window.page.locator(".tx-suggestion")
     expect(advice).to_have_count(0)
 
     with ThreadPoolExecutor() as threads, client.transaction(TIMEOUT_S) as holder:

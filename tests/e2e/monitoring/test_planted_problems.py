@@ -48,7 +48,10 @@ def shop(sql: SqlServer, *options: str) -> Iterator[None]:
 
 
 @pytest.mark.long
-def test_the_healthy_shop_gets_no_advice(sql: SqlServer, web: WebServer, browser: Browser) -> None:
+def test_the_healthy_shop_gets_no_advice(
+    local_cluster: LocalCluster, sql: SqlServer, web: WebServer, browser: Browser
+) -> None:
+    local_cluster.is_dirty = True  # other long tests read the statistics, which the nodes keep for five minutes
     window = Window(browser, web.address, 1440, "light")
     window.log_in(web.password)
 

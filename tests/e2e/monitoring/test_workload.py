@@ -71,16 +71,15 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
     expect(page.get_by_text(f"end {root.id}")).to_be_visible()
 
     def max_waiting() -> str:
-        window.open("/admin/statements/?order=lock_wait_s&q=accounts")  # the nodes also know other files' waits
+        window.open("/admin/statements/?order=lock_wait_s")
         return " ".join(" ".join(page.locator("tbody tr").all_inner_texts()[:1]).split())
 
     # The columns are the total time, the calls, three more times, the rows read and returned, and the lock waits.
     wanted = r"UPDATE accounts SET balance = balance \+ \? WHERE id = \? .*s 13 .*s 13 13 [\d.]+ m?s"
     eventually(lambda: re.match(wanted, max_waiting()))
-    window.open("/admin/statements/?order=lock_wait_s")
     expect(page.locator("tbody")).not_to_contain_text("txstore_")
     check_page(window, "statements")
-    page.locator("tbody a", has_text="UPDATE accounts SET balance = balance +").first.click()
+    page.locator("tbody a").first.click()
     expect(page.locator(".tx-tree li li")).to_contain_text("Read accounts, by key (id)")
     check_page(window, "statement")
     window.open("/admin/tables/")
