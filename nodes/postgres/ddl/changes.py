@@ -29,7 +29,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
-from nodes.postgres.ddl.key_triggers import read_switch, refuse_skipped_checks
+from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
@@ -134,7 +134,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         TRUNCATE may become a deletion of rows.
         """
         if any(map(read_switch, self.request.statements)):
-            refuse_skipped_checks(self.request.statements)
+            refuse_unsafe_switches(self.request.statements)
         elif not any(map(is_truncate, self.request.statements)):
             # Most changes leave the foreign keys alone, which may lead to hundreds of other tables.
             try:

@@ -63,11 +63,14 @@ def switches_keys(entries: Catalog, script: str) -> bool:
     return any(map(entries.foreign_keys, tables))
 
 
-def refuse_skipped_checks(statements: Sequence[str]) -> None:
-    """Raises NotSupported if one change disables triggers, and may also check the rows against a foreign key.
+def refuse_unsafe_switches(statements: Sequence[str]) -> None:
+    """Raises NotSupported for a change that would switch the keys of the wrong table, or skip a check of rows.
 
-    The store checks rows only against the keys that are valid at the end of a change, so it would skip that.
+    `read_switch` takes a name with Unicode escapes for the name u. And the store checks rows only against the keys that
+    are valid at the end of a change, which a disabled one is not.
     """
+    if any('u&"' in sql.lower() for sql in statements if read_switch(sql)):
+        raise NotSupported("a name with Unicode escapes in DISABLE or ENABLE TRIGGER ALL")
     if not any(switch and switch.disables for switch in map(read_switch, statements)):
         return
     for words in map(words_of, statements):

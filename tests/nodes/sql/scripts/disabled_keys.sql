@@ -21,6 +21,7 @@ TABLE child
 INSERT INTO "Far"."Late" VALUES (1, 9) -- fails
 ALTER TABLE child VALIDATE CONSTRAINT child_parent_fkey -- refused
 ALTER TABLE child DISABLE TRIGGER ALL, ADD FOREIGN KEY (boss) REFERENCES parent -- refused
+ALTER TABLE U&"chil\0064" ENABLE TRIGGER ALL -- refused
 ALTER TABLE child RENAME TO kid
 ALTER TABLE kid ADD extra int DEFAULT 1
 INSERT INTO kid VALUES (7, 9)
