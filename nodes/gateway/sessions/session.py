@@ -35,6 +35,7 @@ from nodes.pgwire.conversions import SplitQuery, ValueTypes
 from nodes.pgwire.errors import FatalError, notice_fields, sql_error
 from nodes.pgwire.settings import SessionSettings, is_on
 from nodes.pgwire.tokens import TokenStream
+from nodes.recorders.passwords import without_password
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol import effects
 from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
@@ -168,6 +169,7 @@ class SqlSession:
         transaction_start_ms = statement_start_ms if block is None else block.now_us // 1000
         comment = self.transactions.requester.comment
         shown_sql = f"{self._current_sql}/*{comment}*/"[:SHOWN_CHARACTERS] if comment else self._current_sql
+        shown_sql = without_password(shown_sql)  # a comment may be a statement that is switched off
         return SessionState(
             state="active" if self._is_active else idle,
             state_ms=now_ms - self._changed_at_ms,

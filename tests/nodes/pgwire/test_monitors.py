@@ -9,6 +9,7 @@ import psutil
 import psycopg
 import pytest
 
+from nodes.recorders.passwords import CUT
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer
 
@@ -54,6 +55,13 @@ def test_a_statement_is_shown_with_its_comments(server: SqlServer, connection: C
             other.execute(sql, prepare=prepare)
             ((query,),) = connection.execute(shown, [other.info.backend_pid])
             assert query.replace(" /*", "/*") == sql.replace(" /*", "/*")  # the space before a final comment may go
+
+
+def test_a_comment_with_a_password_is_not_shown(server: SqlServer, connection: Connection) -> None:
+    with server.connect() as other:
+        other.execute("-- ALTER ROLE app PASSWORD 'hunter2';\nSELECT 1")
+        shown = connection.execute("SELECT query FROM pg_stat_activity WHERE pid = %s", [other.info.backend_pid])
+        assert shown.fetchall() == [("-- ALTER ROLE" + CUT,)]
 
 
 def test_the_limits_that_pg_activity_shows_are_known(connection: Connection) -> None:
