@@ -59,8 +59,8 @@ _RANGE = re.compile(r"[\[(][^\])]*+.")  # one range in the text of a multirange
 _FIELD = re.compile(r'((?>"[^"]*+")++|[^,)]*+)[,)]')  # one field in the text of a record
 _COORDINATE = re.compile(r"[^()\[\]{}<>,]+")
 _DOUBLED = re.compile(r'(["\\])\1')
-# The binary form of these types is their text: "char", name, text, json, xml, bpchar, varchar and void.
-_TEXTS = (18, 19, 25, 114, 142, 1042, 1043, types.VOID)
+# The binary form of these types is their text: name, text, json, xml, bpchar, varchar and void.
+_TEXTS = (19, 25, 114, 142, 1042, 1043, types.VOID)
 _JSONB = 3802
 _JSONPATH = 4072
 _BOX = 603
@@ -254,6 +254,16 @@ def _unpack_bits(data: bytes) -> str:
     return f"{int.from_bytes(data[4:], 'big'):0{8 * (len(data) - 4)}b}"[:count]
 
 
+def _pack_char(text: str) -> bytes:
+    """Packs the one byte of a "char". Its text is empty for 0, and an octal escape above ASCII."""
+    return bytes([int(text[1:], 8)]) if len(text) > 1 else text.encode() or b"\0"
+
+
+def _unpack_char(data: bytes) -> str:
+    (code,) = struct.unpack("B", data)
+    return f"\\{code:03o}" if code else ""
+
+
 def _pack_tid(text: str) -> bytes:
     block, offset = text[1:-1].split(",")
     return struct.pack(">IH", int(block), int(offset))
@@ -435,7 +445,8 @@ _CODECS = {
         oid: BinaryCodec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
         for oid in (650, 869)
     },
-    # tid, pg_lsn and xid8
+    # "char", tid, pg_lsn and xid8
+    18: BinaryCodec(_pack_char, _unpack_char),
     27: BinaryCodec(_pack_tid, lambda data: "({},{})".format(*struct.unpack(">IH", data))),
     3220: BinaryCodec(_pack_lsn, lambda data: "{:X}/{:X}".format(*struct.unpack(">II", data))),
     5069: _number_codec("Q", int),
@@ -565,7 +576,7 @@ class BinaryCodecs:
         def packed(text: str) -> bytes:
             try:
                 return pack(text)
-            except (ValueError, OverflowError):
+            except (ValueError, OverflowError, struct.error):
                 advice = "cast it to text, or RESET DateStyle and IntervalStyle"
                 raise NotSupported(f"the binary format of the value {text!r:.60}: {advice}") from None
 

@@ -106,20 +106,27 @@ END $$;
 
 CREATE FUNCTION pg_catalog.txstore_all_settings(callers_path text) RETURNS SETOF pg_settings STABLE LANGUAGE plpgsql AS $$ BEGIN
     RETURN QUERY WITH known AS MATERIALIZED (
-        SELECT ROW(s.*)::pg_settings AS s, own FROM txstore_real_pg_show_all_settings() AS s,
-            jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'settings'), lower(s.name COLLATE "C")) AS own
+        SELECT ROW(s.*)::pg_settings AS s, own, initial FROM txstore_real_pg_show_all_settings() AS s,
+            jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'settings'), lower(s.name COLLATE "C")) AS own,
+            jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'initial'), lower(s.name COLLATE "C")) AS initial
         WHERE own IS NOT NULL OR txstore_shares_setting(s.name))
-    SELECT shown.* FROM known, coalesce(CASE
-            WHEN own ~ '^\d+ *[a-z]+$' AND (s).unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
-            WHEN own ~ '^\d+ *.B$' AND (s).unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
-            WHEN own ~ '^\d+ *.B$' AND (s).unit = '8kB' THEN (pg_size_bytes(own) / 8192)::text
-            WHEN own IS NULL AND (s).name = 'search_path' THEN callers_path
-            END, own, (s).setting) AS value,
+    SELECT shown.* FROM known,
+        coalesce(own, CASE (s).name WHEN 'search_path' THEN callers_path END, (s).setting) AS value,
         -- This server's own value must not show as that after a RESET, where the store has another.
-        json_populate_record(s, json_build_object('setting', value, 'sourcefile', NULL, 'sourceline', NULL, 'reset_val', CASE
+        coalesce(initial, CASE
             WHEN (s).context NOT IN ('user', 'superuser') THEN value
-            WHEN (s).name = 'synchronous_commit' THEN coalesce(txstore_session() -> 'initial' ->> (s).name, 'on')
-            ELSE (s).reset_val END)) AS shown;
+            WHEN (s).name = 'synchronous_commit' THEN 'on'
+            WHEN (s).name = 'search_path' THEN '"$user", public'
+            WHEN (s).name = 'statement_timeout' THEN '1min'
+            ELSE (s).reset_val END) AS after_reset,
+        json_populate_record(s, (
+            SELECT json_object_agg(field, CASE
+                WHEN written ~ '^\d+ *[a-z]+$' AND (s).unit = 'ms' THEN (extract(epoch FROM written::interval) * 1000)::int8::text
+                WHEN written ~ '^\d+ *.B$' AND (s).unit = 'kB' THEN (pg_size_bytes(written) / 1024)::text
+                WHEN written ~ '^\d+ *.B$' AND (s).unit = '8kB' THEN (pg_size_bytes(written) / 8192)::text
+                ELSE written END)
+            FROM (VALUES ('setting', value), ('reset_val', after_reset), ('sourcefile', NULL), ('sourceline', NULL))
+                AS fields (field, written))) AS shown;
 END $$;
 
 DO $$ DECLARE name text; each record; BEGIN

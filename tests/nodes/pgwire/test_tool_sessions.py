@@ -73,6 +73,13 @@ def test_show_and_the_catalog_agree_on_every_setting(connection: Connection) -> 
     assert answer(connection, facts) == [("on", "on"), (limit, limit), ("on", "on")]
 
 
+def test_the_catalog_has_the_values_to_which_reset_returns(server: SqlServer) -> None:
+    with server.connect(options="-c lock_timeout=2s -c work_mem=1MB -c TimeZone=Asia/Tokyo") as connection:
+        initial = answer(connection, "SELECT name, setting FROM pg_settings ORDER BY name")
+        connection.execute("SET lock_timeout = 5; SET statement_timeout = 0; SET search_path = ''; SET TimeZone = UTC")
+        assert answer(connection, "SELECT name, reset_val FROM pg_settings ORDER BY name") == initial
+
+
 def test_settings_describe_the_server_without_its_paths(connection: Connection) -> None:
     assert answer(connection, "SHOW shared_buffers") == [("16MB",)]
     assert answer(connection, "SET shared_buffers = '1GB'") == "0A000"
@@ -253,6 +260,7 @@ RARE_VALUES = {
     "circle": ["<(1,2),3>"], "point[]": ['{"(1,2)",NULL}'], "varbit": ["", "00000001", "010000001"], "bit(3)": ["011"],
     "tid": ["(4294967295,7)"], "pg_lsn": ["16/B374D848"], "xid8": ["5000000000"], "money": ["-1234.05"],
     "macaddr8": ["08:00:2b:01:02:03:04:05"], "jsonpath": ["$.a"], "int2vector": ["1 -2"], "oidvector": ["23 25"],
+    '"char"': ["", "r", "\\", "\\377"],
 }  # fmt: skip
 
 
@@ -270,3 +278,10 @@ def test_rare_types_have_postgresqls_binary_form(connection: Connection, referen
     packed = converted(reference, texts, is_binary=False)
     assert converted(connection, texts, is_binary=False) == packed
     assert converted(connection, packed, is_binary=True) == converted(reference, packed, is_binary=True)
+
+
+def test_an_array_of_boxes_is_also_refused_behind_a_domain(connection: Connection) -> None:
+    connection.execute("CREATE DOMAIN frame AS box")
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="binary format"):
+        connection.execute("SELECT ARRAY['(1,1),(0,0)'::frame]", binary=True)
+    connection.execute("DROP DOMAIN frame")
