@@ -48,7 +48,7 @@ class Role(msgspec.Struct, array_like=True, frozen=True):
 
 
 BUILT_IN = (
-    Role(ADMIN, "postgres", (READ_ALL, WRITE_ALL, MONITOR, SIGNAL_BACKEND), may_create_databases=True),
+    Role(ADMIN, "postgres", (READ_ALL, WRITE_ALL, MONITOR), may_create_databases=True),
     Role(ORPHAN, "txstore_orphan"),
     Role(READER, "txstore_reader", (READ_ALL,)),
     Role(WRITER, "txstore_writer", (READ_ALL, WRITE_ALL)),

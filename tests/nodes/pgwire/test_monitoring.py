@@ -167,3 +167,14 @@ def test_a_query_signals_sessions_with_postgresqls_rights(
 def test_code_neither_signals_nor_reads_the_embedded_servers_statistics(admin: Connection, sql: str) -> None:
     with pytest.raises(errors.FeatureNotSupported):
         admin.execute(sql)
+
+
+def test_a_writer_cannot_signal_the_sessions_of_others(
+    server: SqlServer, admin: Connection, monitor: Connection
+) -> None:
+    admin.execute(f"CREATE USER author PASSWORD '{PASSWORD}' IN ROLE writers")
+    with server.connect("author", password=PASSWORD) as writer:
+        for role in ("NONE", "postgres", "pg_signal_backend", "monitor"):
+            writer.execute(f"SET ROLE {role}")
+            with pytest.raises(errors.InsufficientPrivilege, match="terminate"):
+                writer.execute("SELECT pg_terminate_backend(%s)", [monitor.info.backend_pid])

@@ -27,7 +27,7 @@ from txstore.errors import BadRequest, StoreError
 from txstore.protocol import relay
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import Account
-from txstore.protocol.roles import ADMIN, FIRST_USER, SIGNAL_BACKEND
+from txstore.protocol.roles import FIRST_USER, SIGNAL_BACKEND
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
 from txstore.server.config.tls import ServerCertificate
@@ -237,7 +237,7 @@ def _check_signal(request: relay.SignalBackend, role_id: int, is_superuser: bool
         return
     if is_superuser:
         needed = "a superuser may signal a superuser"
-    elif {ADMIN, SIGNAL_BACKEND, role_id}.isdisjoint(request.roles):
+    elif {SIGNAL_BACKEND, role_id}.isdisjoint(request.roles):
         needed = "roles with the privileges of the session's role, or of pg_signal_backend, may signal it"
     else:
         return
