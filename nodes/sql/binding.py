@@ -518,6 +518,7 @@ class Binder:
             plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS, PlanKind.JUDGE_UNDO) and not plan.changed
         )
         bound.text = plan.text
+        bound.generic_text = plan.generic_text
         bound.is_explained = plan.is_explained
         bound.catalog = plan.catalog
         if plan.absent:
@@ -575,6 +576,7 @@ class Binder:
             reads_only=True,
         )
         bound.text = plan.text
+        bound.generic_text = plan.generic_text
         # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
         bound.catalog = 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters

@@ -456,6 +456,7 @@ class Plan(msgspec.Struct, array_like=True):
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
     denial: ErrorInfo | None = None  # its role lacks a privilege, so it can be described, but running it raises this
     wanted_indexes: tuple[WantedIndex, ...] = ()
+    generic_text: str = ""  # for pg_stat_statements
 
 
 # -- bound statements
@@ -541,6 +542,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
     effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
+    generic_text: str = ""  # see `Plan`
     # The statistics count it under these four. They are those of its `Statement`.
     database: str = ""
     role_id: int = 0

@@ -53,7 +53,7 @@ class Totals:
             database.tup_updated += tuples
         elif bound.kind == PlanKind.DELETE:
             database.tup_deleted += tuples
-        key = (database.namespace, bound.role_id, bound.text)
+        key = (database.namespace, bound.role_id, bound.generic_text or bound.text)
         totals = self._statements[key] if key in self._statements else self._add_statement(key)
         totals.rows += bound.row_count
         totals.total_s += seconds

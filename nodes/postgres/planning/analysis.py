@@ -45,7 +45,7 @@ from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys
 from nodes.sql.index_advice import wanted_indexes
-from nodes.sql.normalize import normalized
+from nodes.sql.normalize import generic_text, normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
 from nodes.sql.prepare import PlanKey
@@ -102,7 +102,10 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     try:
         if style == ParameterStyle.SAVED_ROWS:
             return _plan_restore(database, sql)
-        return _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+        plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+        numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
+        plan.generic_text = generic_text(numbered)
+        return plan
     finally:
         database.times = DEFAULT_TIMES
 

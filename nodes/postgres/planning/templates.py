@@ -138,6 +138,7 @@ def _template_of(
             assert plan.template is not None, "it has parameters for literals"
             plan.template.has_lists = bool(arrays)
             plan.text = own.text
+            plan.generic_text = own.generic_text
             return plan
     return None
 

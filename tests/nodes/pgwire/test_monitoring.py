@@ -52,7 +52,7 @@ def test_a_statement_is_counted_at_once_and_only_some_roles_see_or_reset_it(
         admin.execute(f"SELECT n AS marked FROM items WHERE id = {number} UNION ALL SELECT 1")
     query = """SELECT query, calls, rows, min_exec_time <= mean_exec_time, shared_blks_hit FROM pg_stat_statements
         JOIN pg_database AS d ON d.oid = dbid WHERE datname = 'monitored' AND userid = 'admin'::regrole AND calls = 3"""
-    shown = [("SELECT n AS marked FROM items WHERE id = ? UNION ALL SELECT ?", 3, 3, True, None)]
+    shown = [("SELECT n AS marked FROM items WHERE id = $1 UNION ALL SELECT $2", 3, 3, True, None)]
     assert monitor.execute(query).fetchall() == [("<insufficient privilege>", 3, 3, True, None)]
     admin.execute("GRANT pg_monitor TO monitor")
     assert monitor.execute(query).fetchall() == shown
@@ -178,3 +178,10 @@ def test_a_writer_cannot_signal_the_sessions_of_others(
             writer.execute(f"SET ROLE {role}")
             with pytest.raises(errors.InsufficientPrivilege, match="terminate"):
                 writer.execute("SELECT pg_terminate_backend(%s)", [monitor.info.backend_pid])
+
+
+def test_a_tool_can_explain_the_texts(admin: Connection) -> None:
+    admin.execute("""SELECT n::numeric(5, 2) AS explained, count(*) FROM items
+        WHERE id IN (1, 2) AND n > -1 AND to_jsonb(n) ? 'key' GROUP BY 1 ORDER BY 2 DESC LIMIT 3""")
+    ((text,),) = admin.execute("SELECT query FROM pg_stat_statements WHERE query ~ 'AS explained'")
+    assert admin.execute(f"EXPLAIN (GENERIC_PLAN) {text}").fetchall()
