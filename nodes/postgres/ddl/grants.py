@@ -34,6 +34,10 @@ _WITHOUT_ENTRIES = (["language"], ["parameter"], ["tablespace"], ["large", "obje
 _AFTER_A_TABLE = (["to"], ["from"], [","], ["."])
 # This finds the functions that an extension must not offer. They belong to the superuser, whose id is 10.
 _REVOKED_MEMBERS = "SELECT oid FROM pg_proc WHERE oid >= 16384 AND proowner = 10 AND proacl IS NOT NULL"
+_FIXED_PRIVILEGES = {
+    "grant": {"pg_stat_statements_reset"},
+    "revoke": {"pg_stat_statements", "pg_stat_statements_info"},
+}
 _PUBLIC_ID = 2200  # of the schema public
 # The names of roles follow the first of these words.
 _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
@@ -97,6 +101,7 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
             raise NotSupported(f"privileges ON {' '.join(kind).upper()}")
     roles = lexemes[next((at for at, lexeme in enumerate(lexemes) if lexeme in _BEFORE_ROLES), 0) :]
     _refuse_internal_roles(roles)
+    _refuse_fixed_privileges(database, lexemes[0], target)
     if lexemes[0] == "reassign":
         _allow_new_owner(database, lexemes[-1])
     if ("on", "all") in pairwise(lexemes):
@@ -122,6 +127,18 @@ def close_restored(objects: Iterable[PgObject]) -> None:
 def _refuse_internal_roles(lexemes: list[str]) -> None:
     if {"session_user", "txstore", "txstore_superuser"} & set(map(name, lexemes)):
         raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
+
+
+def _refuse_fixed_privileges(database: EmbeddedDatabase, command: str, target: list[str]) -> None:
+    """Raises NotSupported if a GRANT or a REVOKE asks for other rights on pg_stat_statements than those that hold."""
+    named = _FIXED_PRIVILEGES.get(command, set()) & set(map(name, target))
+    # A user's own object may have such a name.
+    named -= {entry.short_name for entry in database.entries.mentioned(named) if entry.kind != EntryKind.EXTENSION}
+    if named:
+        raise NotSupported(
+            f"{command.upper()} on {min(named)}: every role may read these statistics, pg_read_all_stats shows the"
+            " texts of others, and only writers may reset them"
+        )
 
 
 def _allow_new_owner(database: EmbeddedDatabase, lexeme: str) -> None:

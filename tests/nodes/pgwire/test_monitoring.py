@@ -185,3 +185,13 @@ def test_a_tool_can_explain_the_texts(admin: Connection) -> None:
         WHERE id IN (1, 2) AND n > -1 AND to_jsonb(n) ? 'key' GROUP BY 1 ORDER BY 2 DESC LIMIT 3""")
     ((text,),) = admin.execute("SELECT query FROM pg_stat_statements WHERE query ~ 'AS explained'")
     assert admin.execute(f"EXPLAIN (GENERIC_PLAN) {text}").fetchall()
+
+
+def test_rights_on_the_extension_that_would_not_hold_are_refused(admin: Connection) -> None:
+    admin.execute("GRANT SELECT ON pg_stat_statements TO monitor")
+    for sql in (
+        "REVOKE SELECT ON public.pg_stat_statements FROM PUBLIC",
+        "GRANT EXECUTE ON FUNCTION pg_stat_statements_reset TO monitor",
+    ):
+        with pytest.raises(errors.FeatureNotSupported):
+            admin.execute(sql)
