@@ -72,7 +72,8 @@ class WorkloadReport:
         if isinstance(query, StatisticsRequest):
             return Workload(periods=driver.gateway.statistics.periods(query.after.get(driver.node, 0), driver.now))
         if isinstance(query, TotalsRequest):
-            return Workload(totals=[driver.gateway.statistics.totals.report(query.reset)])
+            statistics = driver.gateway.statistics
+            return Workload(totals=[statistics.totals.report(query.reset, statistics.tables.by_table())])
         # The request is for table sizes. It gets the last ones, and starts the measurements that are due.
         live = set(driver.shards.names)
         self._sizes = {name: sizes for name, sizes in self._sizes.items() if name in live}

@@ -211,6 +211,7 @@ class StatementStatistics:
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
             period.scans = list(self._scans.values())
             period.loops = list(self._loops.values())
+            self.totals.record_changes(self.tables.by_table())
             period.tables = self.tables.take()
             self._closed.append((now, period))
             self._statements = {}

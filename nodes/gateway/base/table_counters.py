@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from nodes.gateway.base.errors import TableOf
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, Image
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, Image, TableDef
 from txstore.protocol import temporary
 from txstore.protocol.workload import SYSTEM_PREFIX, TableCounts
 
@@ -73,6 +73,14 @@ class TableCounters:
             else:
                 counts.updated += 1
 
+    def by_table(self) -> list[tuple[str, TableCounts]]:
+        """Returns the names and the counts of the tables. A table stays among them until the next `take`."""
+        for id, counts in self._counts.items():
+            if counts.first_id and id not in self._names and (entry := self._table_of(id)) is not None:
+                self._describe(id, entry, counts)
+        named = [(name, self._counts[id]) for id, name in self._names.items() if id not in self._indexed]
+        return [(name, counts) for name, counts in named if counts.first_id]
+
     @property
     def is_empty(self) -> bool:
         return not any(counts.first_id for counts in self._counts.values())
@@ -99,10 +107,14 @@ class TableCounters:
         self._counts[id] = counts
         if entry is None:  # its transaction is still open, or this node does not know its commit yet
             counts.first_id = id
-        elif entry.kind in (EntryKind.TABLE, EntryKind.INDEX) and id != CATALOG_TABLE:
+        else:
+            self._describe(id, entry, counts)
+        return counts
+
+    def _describe(self, id: int, entry: TableDef, counts: TableCounts) -> None:
+        if entry.kind in (EntryKind.TABLE, EntryKind.INDEX) and id != CATALOG_TABLE:
             is_hidden = entry.name.startswith(SYSTEM_PREFIX) or temporary.schema_of(entry.name)
             counts.first_id = 0 if is_hidden else entry.first_id or id
             self._names[id] = entry.name
             if entry.kind == EntryKind.INDEX:
                 self._indexed[id] = entry.depends_on[0]
-        return counts

@@ -1,6 +1,7 @@
 """Keeps a gateway's cumulative counters, for pg_stat_statements and pg_stat_database (txstore/protocol/totals.py).
 
-statistics.py passes on the same runs that it counts for the admin, except for txstore's own.
+statistics.py passes on the same runs that it counts for the admin, except for txstore's own. The changed rows are
+those of table_counters.py.
 
 *Invariants*: there are at most MAX_STATEMENTS records of statements, and one for each database that exists. The
 counters of a record only grow.
@@ -9,14 +10,16 @@ counters of a record only grow.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from copy import copy
 
 from nodes.gateway.base.catalog import Catalog
-from nodes.sql.databases import database_def, find_database
+from nodes.sql.databases import all_databases, database_def, find_database
 from nodes.sql.plan import BoundStatement, PlanKind
 from txstore.errors import Conflict, StoreError
+from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.totals import DatabaseTotals, NodeTotals, StatementsReset, StatementTotals, TotalsKey, evict
+from txstore.protocol.workload import TableCounts
 
 MAX_STATEMENTS = 1_000
 MAX_RESETS = 100  # an SQL server learns from these what another one has reset
@@ -44,15 +47,8 @@ class Totals:
             return
         database.active_time += seconds * 1_000
         database.tup_returned += rows_read
-        tuples = 0 if bound.is_explained else bound.row_count
-        if bound.kind == PlanKind.SELECT:
-            database.tup_fetched += tuples
-        elif bound.kind == PlanKind.INSERT:
-            database.tup_inserted += tuples
-        elif bound.kind == PlanKind.UPDATE:
-            database.tup_updated += tuples
-        elif bound.kind == PlanKind.DELETE:
-            database.tup_deleted += tuples
+        if bound.kind == PlanKind.SELECT and not bound.is_explained:
+            database.tup_fetched += bound.row_count
         key = (database.namespace, bound.role_id, bound.generic_text or bound.text)
         totals = self._statements[key] if key in self._statements else self._add_statement(key)
         totals.rows += bound.row_count
@@ -77,15 +73,32 @@ class Totals:
         if is_deadlock and (database := self._database(database_name)) is not None:
             database.deadlocks += 1
 
-    def report(self, reset: StatementsReset | None) -> NodeTotals:
-        """Returns the counters, after applying `reset`. A repeated request resets nothing."""
+    def record_changes(self, tables: Sequence[tuple[str, TableCounts]]) -> None:
+        """Counts the changed rows of a period that closes. `tables` is the result of `TableCounters.by_table`."""
+        _add_changes(self._databases_of(tables), tables)
+
+    def report(self, reset: StatementsReset | None, tables: Sequence[tuple[str, TableCounts]] = ()) -> NodeTotals:
+        """Returns the counters, after applying `reset`. A repeated request resets nothing.
+
+        `tables` has the counts of the open period, which `record_changes` has not got yet.
+        """
         if reset is not None and reset not in self._resets:
             self._resets.append(reset)
             reset.apply(self._statements)
         # The answer waits for those of the other nodes, and a copy keeps it from changing meanwhile.
         statements = [copy(totals) for totals in self._statements.values() if totals.calls]
-        databases = [copy(totals) for totals in self._databases.values()]
+        databases = [copy(totals) for totals in self._databases_of(tables)]
+        _add_changes(databases, tables)
         return NodeTotals(self._node, self._since_us, statements, databases, list(self._resets), self._evictions)
+
+    def _databases_of(self, tables: Sequence[tuple[str, TableCounts]]) -> list[DatabaseTotals]:
+        """Returns the counters of all databases, with new ones for those that only these tables have used."""
+        counted = {totals.namespace for totals in self._databases.values()}
+        if missing := {namespace_of(name) for name, _ in tables} - counted:
+            for entry in all_databases(self._catalog.objects):
+                if database_def(entry).namespace in missing:
+                    self._database(entry.short_name)
+        return list(self._databases.values())
 
     def _database(self, name: str) -> DatabaseTotals | None:
         """Returns the counters of the database that has this name now, or None if there is none."""
@@ -115,3 +128,12 @@ class Totals:
     def _new_since_us(self) -> int:
         self._last_since_us = max(self._last_since_us + 1, self._clock_ms() * 1_000)
         return self._last_since_us
+
+
+def _add_changes(databases: list[DatabaseTotals], tables: Sequence[tuple[str, TableCounts]]) -> None:
+    by_namespace = {totals.namespace: totals for totals in databases}
+    for name, counts in tables:
+        if (database := by_namespace.get(namespace_of(name))) is not None:
+            database.tup_inserted += counts.inserted
+            database.tup_updated += counts.updated
+            database.tup_deleted += counts.deleted

@@ -79,9 +79,14 @@ def test_a_database_counts_the_transactions_that_its_clients_see(connection: Con
         admin.execute("SELECT n FROM items WHERE id = 1")
     with suppress(errors.UndefinedTable):
         admin.execute("TABLE missing")
-    assert counters(connection) - before == Counter(
-        xact_commit=6, xact_rollback=2, tup_inserted=3, tup_updated=1, tup_deleted=1, tup_fetched=4
+    admin.execute(
+        "MERGE INTO items USING (VALUES (2), (4)) AS v (id) ON items.id = v.id"
+        " WHEN MATCHED THEN UPDATE SET n = 2 WHEN NOT MATCHED THEN INSERT VALUES (v.id, 0)"
     )
+    admin.execute("DO $$ BEGIN DELETE FROM items WHERE id = 4; END $$")
+    expected = Counter(xact_commit=8, xact_rollback=2, tup_inserted=4, tup_updated=2, tup_deleted=2, tup_fetched=4)
+    # A shard may apply a commit after the client has its answer.
+    eventually(lambda: counters(connection) - before == expected, lambda: str(counters(connection) - before))
     others = (
         "SELECT numbackends, checksum_failures, stats_reset < now() FROM pg_stat_database WHERE datname = 'monitored'"
     )
