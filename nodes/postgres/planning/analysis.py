@@ -84,6 +84,7 @@ _RAW_NODES = re.compile(
 )
 _PG_CLASS = 1259  # the id of this catalog
 _ESTIMATES = re.compile("reltuples|relpages", re.I)
+_TABLEOID = re.compile("tableoid", re.I)
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # prefixes of the types' names
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
@@ -597,10 +598,11 @@ def _plan_gathered(
 def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> bool:
     """Returns whether a planned statement reads pg_class, and it or one of its views names reltuples or relpages.
 
-    `SELECT *` does not count, because drivers and tools send that often, and must not wait for the shards.
+    `SELECT *` does not count, because drivers and tools send that often, and must not wait for the shards. Nor does
+    a statement that also names tableoid, as those of pg_dump do.
     """
     ids = list(tree.numbers(statement["relationOids"]))
-    if _PG_CLASS not in ids or database.context.refilled:
+    if _PG_CLASS not in ids or database.context.refilled or text.uses_name(sql, _TABLEOID):
         return False
     entries = filter(None, [database.entry_of(str(id)) for id in ids])
     texts = [sql, *[entry.script for entry in entries if entry.kind == EntryKind.VIEW]]

@@ -30,7 +30,8 @@ from txstore.protocol.statistics_views import RowSet
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
 # These functions have effects, or may stop the statement to ask its session for the rows of a statistics view.
 FUNCTIONS = re.compile(
-    r"pg_((total_)?relation|table|indexes|database|tablespace)_size|pg_stat_get_live_tuples|txstore_figures|"
+    r"pg_((total_)?relation|table|indexes|database|tablespace)_size|txstore_figures|"
+    r"pg_stat_get_(live_tuples|numscans|tuples_(returned|inserted|updated|deleted))|"
     r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
     r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
     r"|pg_stat_get_db_stat_reset_time|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
@@ -44,6 +45,7 @@ _SETTINGS = re.compile(
     f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
+_PARTS = 251  # as in setup/64-tables.sql
 _RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
 _STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
@@ -65,7 +67,23 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
     if not plan.has_effects or plan.runs_code or plan.context.refilled:
         return []
     settings = [f"SET LOCAL txstore.rows_{RowSet(name)} = {quote_literal(rows)}" for name, rows in (sets or {}).items()]
+    for name in (RowSet.SIZES, RowSet.TABLES):
+        for number, part in _parts_of((sets or {}).get(name, "{}")).items():
+            settings.append(f"SET LOCAL txstore.part_{name}_{number} = {quote_literal(part)}")
     return ["SET LOCAL txstore.may_read_rows = on", *settings]
+
+
+def _parts_of(figures: str) -> dict[int, str]:
+    """Splits the figures of relations by the ids of their tables.
+
+    A function such as pg_table_size must parse its figures at each call, so a list of all tables would otherwise take
+    quadratic time.
+    """
+    parts: dict[int, dict[str, object]] = {}
+    for key, value in msgspec.json.decode(figures).items():
+        if (table_id := key.partition("/")[0]).isdigit():
+            parts.setdefault(int(table_id) % _PARTS, {})[key] = value
+    return {number: msgspec.json.encode(part).decode() for number, part in parts.items()}
 
 
 def estimates_sql(gathered: GatherStatement) -> list[str]:

@@ -2,9 +2,12 @@
 -- (decision 036). txstore/server/pgwire/table_views.py describes the sets `sizes` and `tables`.
 
 -- Returns a set, or NULL in a statement that may not have one. So code that lists tables still runs.
-CREATE FUNCTION pg_catalog.txstore_figures(name text, asker text) RETURNS jsonb LANGUAGE plpgsql AS $$ BEGIN
-    IF txstore_real_current_setting('txstore.may_read_rows', true) = 'on' AND txstore_is_in_statement() THEN
-        RETURN txstore_cluster_rows(name, asker);
+-- For the key of a relation, it may return only the part of the set that has this key (session/effects.py).
+CREATE FUNCTION pg_catalog.txstore_figures(name text, asker text, key text DEFAULT NULL) RETURNS jsonb LANGUAGE plpgsql AS $$ BEGIN
+    IF txstore_real_current_setting('txstore.may_read_rows', true) = 'on' AND txstore_is_in_statement()
+        AND txstore_session() -> 'pid' IS NOT NULL THEN
+        RETURN coalesce(nullif(txstore_real_current_setting(
+            'txstore.part_' || name || '_' || split_part(key, '/', 1)::int8 % 251, true), '')::jsonb, txstore_cluster_rows(name, asker));
     END IF;
     RETURN NULL;
 END $$;
@@ -24,16 +27,20 @@ DO $$ DECLARE target regprocedure; set_name text; figure text; function_name nam
         ('pg_table_size(regclass)', 'sizes', $f$(figures -> 'table_bytes')::int8$f$),
         ('pg_indexes_size(regclass)', 'sizes', $f$(figures -> 'index_bytes')::int8$f$),
         ('pg_total_relation_size(regclass)', 'sizes', $f$(figures -> 'table_bytes')::int8 + (figures -> 'index_bytes')::int8$f$),
-        ('pg_stat_get_live_tuples(oid)', 'sizes', $f$(figures -> 'rows')::int8$f$)
+        ('pg_stat_get_live_tuples(oid)', 'sizes', $f$(figures -> 'rows')::int8$f$),
+        ('pg_stat_get_numscans(oid)', 'tables', $f$coalesce(figures ->> 'seq_scan', figures ->> 'idx_scan')::int8$f$),
+        ('pg_stat_get_tuples_returned(oid)', 'tables', $f$(figures ->> 'seq_tup_read')::int8$f$),
+        ('pg_stat_get_tuples_inserted(oid)', 'tables', $f$(figures ->> 'n_tup_ins')::int8$f$),
+        ('pg_stat_get_tuples_updated(oid)', 'tables', $f$(figures ->> 'n_tup_upd')::int8$f$),
+        ('pg_stat_get_tuples_deleted(oid)', 'tables', $f$(figures ->> 'n_tup_del')::int8$f$)
     LOOP
         function_name := proname FROM pg_proc WHERE oid = target;
         EXECUTE format('ALTER FUNCTION %s RENAME TO %I', target, 'txstore_real_' || function_name);
         EXECUTE format('REVOKE EXECUTE ON FUNCTION %1$s FROM PUBLIC; GRANT EXECUTE ON FUNCTION %1$s TO txstore', target);
         EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS int8 STRICT LANGUAGE plpgsql AS %L',
             function_name, pg_get_function_arguments(target), format($body$
-            DECLARE figures jsonb := txstore_figures(%L, %L); kind "char"; BEGIN
-                IF figures IS NULL THEN RETURN NULL; END IF;
-                SELECT figures -> key, relkind INTO figures, kind FROM txstore_relations WHERE oid = $1;
+            DECLARE figures jsonb; kind "char"; BEGIN
+                SELECT txstore_figures(%L, %L, key) -> key, relkind INTO figures, kind FROM txstore_relations WHERE oid = $1;
                 RETURN CASE WHEN kind IN ('v', 'c') THEN 0 ELSE %s END;
             END$body$, set_name, function_name, figure));
     END LOOP;

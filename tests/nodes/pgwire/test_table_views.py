@@ -67,6 +67,24 @@ def test_code_still_runs_and_gets_unknown_figures(connection: Connection) -> Non
         connection.execute("CREATE MATERIALIZED VIEW kept AS SELECT pg_table_size('parcels')")
 
 
+def test_a_client_without_a_session_gets_unknown_figures(server: SqlServer) -> None:
+    listed = """SELECT pg_table_size(relid), pg_database_size(current_database()), n_tup_ins FROM pg_stat_user_tables
+        WHERE relname = 'parcels'"""
+    with server.cluster.client() as client:
+        assert [tuple(row) for row in client.execute(listed).rows] == [(None, None, None)]
+
+
+def test_the_queries_of_pg_dump_ask_for_no_measurement(connection: Connection) -> None:
+    dumped = "SELECT c.tableoid, c.relpages, c.reltuples FROM pg_class c WHERE relname = 'parcels'"
+    assert connection.execute(dumped).fetchall() == [(1259, 0, -1)]
+
+
+def test_the_functions_of_one_relation_agree_with_the_views(connection: Connection) -> None:
+    compared = """SELECT pg_stat_get_numscans(relid) = seq_scan, pg_stat_get_tuples_inserted(relid) = n_tup_ins,
+        pg_stat_get_numscans('parcels_pkey'::regclass) >= 0 FROM pg_stat_user_tables WHERE relname = 'parcels'"""
+    assert connection.execute(compared).fetchall() == [(True, True, True)]
+
+
 def test_the_size_of_a_database_needs_the_right_to_connect(server: SqlServer, connection: Connection) -> None:
     connection.execute("CREATE DATABASE closed")
     connection.execute("REVOKE CONNECT ON DATABASE closed FROM PUBLIC")

@@ -49,10 +49,6 @@ SELECT setseed(0.5) -- refused
 SELECT inet_server_port() -- refused
 SELECT pg_postmaster_start_time() -- refused
 SELECT pg_control_system() -- refused
-SELECT pg_total_relation_size('t') -- refused
-SELECT pg_relation_size('t') -- refused
-SELECT pg_database_size(current_database()) -- refused
-SELECT n_tup_ins FROM pg_stat_user_tables -- refused
 SELECT current_setting('wal_buffers') -- refused
 TABLE pg_locks -- refused
 TABLE pg_stat_activity -- refused
