@@ -18,7 +18,6 @@ import msgspec
 
 from txstore.errors import OutcomeUnknown
 from txstore.protocol import ids
-from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import ReadClusterRows, ResetStatements
 from txstore.protocol.statistics_views import ClusterRows, RowSet
 from txstore.protocol.totals import (
@@ -138,7 +137,7 @@ class CumulativeViews:
                 if statement.calls
             ]
         gaps = [f"no answer came from {ids.node_names(silent)}, so the latest work there is missing"] if silent else []
-        return ClusterRows({question.wanted.value: encoded(rows)}, gaps)
+        return ClusterRows({question.wanted.value: msgspec.json.encode(rows).decode()}, gaps)
 
     async def reset(self, request: ResetStatements) -> None:
         """Has all nodes forget the statements. The next collection of each SQL server learns of that from them."""
@@ -157,20 +156,6 @@ class CumulativeViews:
             self._totals.add(workload.totals)
             self._totals.keep_only(self._databases)
             return workload.unreachable
-
-
-def encoded(rows: list[Row]) -> str:
-    """Returns the JSON of a set. It shortens the longest queries until that fits into a message, so that one role's
-    texts cannot take the view away from all others.
-    """
-    while len(text := msgspec.json.encode(rows)) > MAX_MESSAGE_BYTES:
-        sizes = [len(msgspec.json.encode(row["query"])) for row in rows]
-        limit = max(sizes) // 2
-        for row, size in zip(rows, sizes, strict=True):
-            if size > limit:
-                query = str(row["query"])
-                row["query"] = f"{query[: len(query) // 2]}…"
-    return text.decode()
 
 
 def _database_row(name: str, namespace: str, totals: ClusterTotals) -> Row:

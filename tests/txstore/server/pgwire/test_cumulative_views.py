@@ -1,8 +1,7 @@
 """An SQL server's sums follow the nodes' totals, and do not fall with them."""
 
-from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.totals import DatabaseTotals, NodeTotals, StatementsReset, StatementTotals
-from txstore.server.pgwire.cumulative_views import MAX_STATEMENTS, ClusterTotals, Row, encoded
+from txstore.server.pgwire.cumulative_views import ClusterTotals
 
 
 def answer(node: int, since_us: int, calls: int, *resets: StatementsReset, start_us: int = 0) -> NodeTotals:
@@ -31,9 +30,3 @@ def test_a_reset_through_another_server_is_applied_once() -> None:
     totals.add([answer(1, 10, 2, reset, start_us=60)])
     totals.add([answer(1, 10, 2, reset, start_us=60), answer(2, 20, 1, reset, start_us=70)])
     assert (totals.statements["", 1, "text"].calls, totals.reset_us) == (3, 50)
-
-
-def test_texts_that_grow_in_json_do_not_overflow_the_answer() -> None:
-    rows: list[Row] = [{"query": "\x01" * 1_000} for _ in range(MAX_STATEMENTS)]
-    text = encoded([*rows, {"query": "x" * 1_000}])
-    assert len(text.encode()) <= MAX_MESSAGE_BYTES and "x" * 1_000 in text
