@@ -194,7 +194,7 @@ class KeyRouter:
         intention = route.intention
         mode = route.mode
         self.point = depth == len(table.primary_key)  # `point` and `is_narrow` are as in `Fragment`
-        self.is_scan = depth == 0
+        self.is_scan = route.is_scan
         self.every_shard = not set(table.shard_by) <= set(key_columns)
         self.keys = KeyLocator(table, key_columns, depth)
         self.parts = [list(dict.fromkeys(part)) for part in parts]

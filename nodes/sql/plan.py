@@ -53,6 +53,7 @@ class KeyRoute(msgspec.Struct, array_like=True):
     parts: list[list[int]]
     intention: LockMode
     mode: LockMode
+    is_scan: bool = False  # see `Fragment`
 
 
 class ShardSql(msgspec.Struct, array_like=True):

@@ -696,7 +696,7 @@ class Fragment(msgspec.Struct, array_like=True):
     keeps_rows: bool = False  # it deletes no row, and changes no key
     # If the error of a duplicate may show its key, an INSERT's rows begin here in `params`, or in each item of `batch`.
     shows_rows_from: int = -1
-    is_scan: bool = False  # it reads its table without a value for the first key column; only the statistics use this
+    is_scan: bool = False  # it reads its table without a bound on the first key column; only the statistics use this
     # If the entries of an index do not keep their values, this has the texts for such an error (gather/duplicates.py).
     shown_values: dict[bytes, str] | None = None
 

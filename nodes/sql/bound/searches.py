@@ -58,6 +58,7 @@ class Lookup:
         self._locator = KeyLocator(table, table.primary_key[:depth], depth)
         self._is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
         self._stops_early = reads.reads_first_keys(table, row_filter)
+        self._is_scan = not (self._keyed or self._stops_early or reads.has_key_range(table, row_filter))
         self._texts: dict[tuple[int, ...], tuple[str, str, tuple[int, int]]] = {}
 
     def fragments(
@@ -99,7 +100,7 @@ class Lookup:
         has_few_keys = bool(self._keyed) and len(params) <= reads.MAX_KEYS_ON_LOOP
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
         fragment.is_narrow = has_few_keys or (self._stops_early and 0 < limit <= reads.MAX_KEYS_ON_LOOP)
-        fragment.is_scan = not self._keyed and not self._stops_early
+        fragment.is_scan = self._is_scan
         if context.wait != WaitPolicy.WAIT:
             fragment.rows = RowLocks(context.mode, context.wait, 0)
         return fragment

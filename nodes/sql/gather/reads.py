@@ -216,7 +216,13 @@ def _follows_key(table: TableDef, row_filter: RowFilter) -> bool:
     """Returns whether the filter has an order or a range on the first column of the primary key."""
     first = table.primary_key[0]
     is_ordered = bool(row_filter.order) and row_filter.order[0].column == first
-    return is_ordered or any(compared == table.columns[first].sql for compared, _, _ in row_filter.ranges)
+    return is_ordered or has_key_range(table, row_filter)
+
+
+def has_key_range(table: TableDef, row_filter: RowFilter) -> bool:
+    """Returns whether the filter has a range on the first column of the primary key."""
+    first = table.columns[table.primary_key[0]].sql
+    return first in [compared for compared, _, _ in row_filter.ranges]
 
 
 def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
@@ -334,6 +340,8 @@ class _Search:
         # A search that stops early is cheap enough for the shard's event loop.
         self._is_page = row_filter.after is not None
         self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
+        is_bounded = bool(self._keyed) or has_key_range(table, row_filter)
+        self._is_scan = not is_bounded and (self._is_page or not self._stops_early)
         self._texts: dict[tuple[int, bool], tuple[str, str, tuple[int, int]]] = {}
 
     def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock]) -> Fragment:
@@ -356,7 +364,7 @@ class _Search:
             rows=self._row_locks,
             condition=condition,
             is_narrow=is_narrow or self._stops_early,
-            is_scan=not self._keyed and (self._is_page or not self._stops_early),
+            is_scan=self._is_scan,
         )
 
     def _text(self, key_count: int, is_resumed: bool) -> tuple[str, str, tuple[int, int]]:

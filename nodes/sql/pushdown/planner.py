@@ -98,6 +98,16 @@ def where(scope: Scope, node: Node | None) -> tuple[str, Equalities]:
     return condition, equalities
 
 
+def bounds_key(scope: Scope, node: Node | None, table: schema.TableDef) -> bool:
+    """Returns whether a WHERE clause compares the first column of the primary key with a value."""
+    for part in conjuncts(node):
+        if part[""] == "OPEXPR" and scope.names.operator(part["opno"]) in ("<", "<=", "=", ">=", ">"):
+            sides = [scope.translate(argument) for argument in part["args"]]
+            if [side.column for side in sides if side.uses_row] == [table.primary_key[0]]:
+                return True
+    return False
+
+
 def route(
     table: schema.TableDef,
     equalities: Equalities,
@@ -130,7 +140,7 @@ def route(
         mode = LockMode.NX  # this UPDATE keeps the key, or else `depth` would be smaller
     else:
         mode = LockMode.X if writes else LockMode.S
-    return KeyRoute(key_columns, depth, parts, intention, mode)
+    return KeyRoute(key_columns, depth, parts, intention, mode, is_scan=depth == 0)
 
 
 def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> bool:
@@ -308,6 +318,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
     key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
+    key_route.is_scan = key_route.is_scan and not bounds_key(scope, query["jointree"]["quals"], table)
     if locking and key_route.mode == LockMode.X:
         key_route.mode = locking.mode
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
@@ -515,6 +526,7 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
         head += ", ".join(f"{table.columns[position].sql} = {item.sql}" for position, item in changes.items())
     pool = ConstantPool(scope.parameters)
     key_route = route(table, equalities, pool, writes=True, changed=list(changes))
+    key_route.is_scan = key_route.is_scan and not bounds_key(scope, query["jointree"]["quals"], table)
     whole = shard_sql(head + condition + returning)
     whole.condition = (len(head), len(head) + len(condition)) if condition else (0, 0)
     return SearchPlan(table, key_route, pool.constants, whole, whole)

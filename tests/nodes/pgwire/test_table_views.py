@@ -114,23 +114,25 @@ def test_the_counters_cover_every_path_and_outlast_a_node(server: SqlServer) -> 
             *["SELECT * FROM counted WHERE id = 1", "SELECT * FROM counted WHERE code = 2"] * 3,
             "SELECT count(*) FROM counted WHERE note = ''",
             "SELECT string_agg(md5(note), '') FROM counted",
+            "SELECT count(*) FROM counted WHERE id BETWEEN 5 AND 9",
+            "SELECT string_agg(md5(note), '') FROM counted WHERE id > 90",
             "UPDATE counted SET note = 'x' WHERE id = 3",
             "DO $$ BEGIN DELETE FROM counted WHERE id = 4; END $$",
             "TRUNCATE counted",
         ):
             connection.execute(sql)
-        expected = [(2, True, 100, 1, 100, 8)]
+        expected = [(2, True, 100, 1, 100, 10)]
         eventually(
             lambda: connection.execute(counters).fetchall() == expected,
             lambda: str(connection.execute(counters).fetchall()),
         )
-        assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 5), ("unused", 0)]
+        assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 7), ("unused", 0)]
         server.cluster.kill(1)
         server.cluster.start(1)
         assert connection.execute(counters).fetchall() == expected
         connection.execute("CREATE ROLE outsider")
         connection.execute("SET ROLE outsider")
-        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 100, 8)]
+        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 100, 10)]
 
 
 def test_a_part_of_a_sum_is_never_shown() -> None:
