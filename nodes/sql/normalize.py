@@ -47,7 +47,7 @@ def normalized(sql: str) -> str:
 
 
 def generic_text(sql: str) -> str:
-    """Returns the text for pg_stat_statements. It has parameters for the values, so that tools can EXPLAIN it.
+    """Returns the text for pg_stat_statements. It has parameters for the values, so that it is still valid SQL.
 
     `SELECT 7 WHERE id IN (1, 2) ORDER BY 1` becomes `SELECT $1 WHERE id IN ($2 /*, ... */) ORDER BY 1`.
     """

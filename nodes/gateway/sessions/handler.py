@@ -13,6 +13,7 @@ The source is the chapter "Message Flow" of PostgreSQL's manual.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -30,7 +31,7 @@ from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, Va
 from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
 from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, MessageReader
 from nodes.recorders.passwords import without_password
-from txstore.errors import ResultsLost, StoreError, TxnOutcome
+from txstore.errors import NotSupported, ResultsLost, StoreError, TxnOutcome
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
 from txstore.protocol.sqlcommenter import split_comment
@@ -48,6 +49,7 @@ _IN_BLOCK = messages.framed(b"Z", b"T")
 _FAILED = messages.framed(b"Z", b"E")
 PARAMETERS_PER_TURN = 1_000  # after decoding this many, a session lets others run
 _UNKNOWN = 705  # the oid of the type of a string literal
+_GENERIC_PLAN = re.compile(r"\s*+explain\s*+\([^()]{0,200}generic_plan", re.I)
 
 
 class ProtocolHandler:
@@ -212,6 +214,8 @@ class ProtocolHandler:
             if len(parsed) > 1 and command.manages_roles:
                 raise utility.not_alone(command.tag)
             if command.placeholders:
+                if _GENERIC_PLAN.match(command.sql):
+                    raise NotSupported("EXPLAIN (GENERIC_PLAN) without values: put values in place of the parameters")
                 raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
             is_last = index == len(parsed) - 1
             # A write must not commit before its rows are sent, if sending them can fail.

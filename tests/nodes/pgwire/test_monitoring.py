@@ -185,11 +185,14 @@ def test_a_writer_cannot_signal_the_sessions_of_others(
                 writer.execute("SELECT pg_terminate_backend(%s)", [monitor.info.backend_pid])
 
 
-def test_a_tool_can_explain_the_texts(admin: Connection) -> None:
+def test_the_texts_are_statements_with_parameters(admin: Connection) -> None:
     admin.execute("""SELECT n::numeric(5, 2) AS explained, count(*) FROM items
         WHERE id IN (1, 2) AND n > -1 AND to_jsonb(n) ? 'key' GROUP BY 1 ORDER BY 2 DESC LIMIT 3""")
     ((text,),) = admin.execute("SELECT query FROM pg_stat_statements WHERE query ~ 'AS explained'")
-    assert admin.execute(f"EXPLAIN (GENERIC_PLAN) {text}").fetchall()
+    admin.execute(f"PREPARE shown AS {text}")
+    assert admin.execute("EXECUTE shown (0, 0, 'key', 1)").fetchall() == []
+    with pytest.raises(errors.FeatureNotSupported, match="GENERIC_PLAN"):
+        admin.execute(f"EXPLAIN (GENERIC_PLAN) {text}")
 
 
 def test_rights_on_the_extension_that_would_not_hold_are_refused(admin: Connection) -> None:
