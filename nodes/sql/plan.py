@@ -69,6 +69,9 @@ class ShardSql(msgspec.Struct, array_like=True):
     values: int = 0
 
 
+MATCHES = "matches"  # the last of the `names` of a partial group, which counts its rows
+
+
 class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     """Plans a SELECT, UPDATE or DELETE.
 
@@ -410,6 +413,14 @@ class Template(msgspec.Struct, array_like=True):
     has_lists: bool = False  # its IN lists have become arrays (`SplitText.with_lists_as_arrays`)
 
 
+class IndexGain(StrEnum):
+    """Says which counts of a run show whether a wanted index would help."""
+
+    RETURNED = "returned"  # the rows that it has read of the table, against those of its result
+    SUMMARIZED = "summarized"  # the same against those that have matched, which an aggregate hides
+    OTHER_START = "other start"  # the rows that it has read of all tables, against those of its result
+
+
 class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     """Describes an index that a plan would use if it existed (index_advice.py).
 
@@ -421,6 +432,7 @@ class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     version: int
     columns: str
     ddl: str
+    gain: IndexGain
 
 
 class Plan(msgspec.Struct, array_like=True):
@@ -552,6 +564,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     is_further_part: bool = False  # it is one more page or batch of a call, which the statistics count only once
     wanted_indexes: tuple[WantedIndex, ...] = ()  # see `Plan`
     rows_by_table: dict[int, int] | None = None  # what a gathered run has scanned of the tables of these, by id
+    matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
 
     def set_sender(self, context: StatementContext, application: str) -> None:
         """Notes under whom the statistics count it."""

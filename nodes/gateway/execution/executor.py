@@ -180,6 +180,7 @@ class Executor:
             for fragment in list(bound.fragments.values())[:1]:
                 self._gateway.statistics.tables.record_fragment(fragment, 0)
         bound.rows_by_table = None  # the shards run it, so all rows are of its only table
+        bound.matches_by_table = None
         if bound.is_explained:
             return [await explain.direct(reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]
