@@ -45,7 +45,7 @@ from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys, scan_of_write
 from nodes.sql.index_advice import wanted_indexes
-from nodes.sql.normalize import normalized
+from nodes.sql.normalize import generic_text, normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
 from nodes.sql.prepare import PlanKey
@@ -84,6 +84,7 @@ _RAW_NODES = re.compile(
 )
 _PG_CLASS = 1259  # the id of this catalog
 _ESTIMATES = re.compile("reltuples|relpages", re.I)
+_TABLEOID = re.compile("tableoid", re.I)
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # prefixes of the types' names
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
@@ -102,7 +103,10 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     try:
         if style == ParameterStyle.SAVED_ROWS:
             return _plan_restore(database, sql)
-        return _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+        plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+        numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
+        plan.generic_text = generic_text(numbered)
+        return plan
     finally:
         database.times = DEFAULT_TIMES
 
@@ -596,10 +600,11 @@ def _plan_gathered(
 def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> bool:
     """Returns whether a planned statement reads pg_class, and it or one of its views names reltuples or relpages.
 
-    `SELECT *` does not count, because drivers and tools send that often, and must not wait for the shards.
+    `SELECT *` does not count, because drivers and tools send that often, and must not wait for the shards. Nor does
+    a statement that also names tableoid, as those of pg_dump do.
     """
     ids = list(tree.numbers(statement["relationOids"]))
-    if _PG_CLASS not in ids or database.context.refilled:
+    if _PG_CLASS not in ids or database.context.refilled or text.uses_name(sql, _TABLEOID):
         return False
     entries = filter(None, [database.entry_of(str(id)) for id in ids])
     texts = [sql, *[entry.script for entry in entries if entry.kind == EntryKind.VIEW]]

@@ -52,7 +52,7 @@ def test_a_statement_is_counted_at_once_and_only_some_roles_see_or_reset_it(
         admin.execute(f"SELECT n AS marked FROM items WHERE id = {number} UNION ALL SELECT 1")
     query = """SELECT query, calls, rows, min_exec_time <= mean_exec_time, shared_blks_hit FROM pg_stat_statements
         JOIN pg_database AS d ON d.oid = dbid WHERE datname = 'monitored' AND userid = 'admin'::regrole AND calls = 3"""
-    shown = [("SELECT n AS marked FROM items WHERE id = ? UNION ALL SELECT ?", 3, 3, True, None)]
+    shown = [("SELECT n AS marked FROM items WHERE id = $1 UNION ALL SELECT $2", 3, 3, True, None)]
     assert monitor.execute(query).fetchall() == [("<insufficient privilege>", 3, 3, True, None)]
     admin.execute("GRANT pg_monitor TO monitor")
     assert monitor.execute(query).fetchall() == shown
@@ -79,9 +79,14 @@ def test_a_database_counts_the_transactions_that_its_clients_see(connection: Con
         admin.execute("SELECT n FROM items WHERE id = 1")
     with suppress(errors.UndefinedTable):
         admin.execute("TABLE missing")
-    assert counters(connection) - before == Counter(
-        xact_commit=6, xact_rollback=2, tup_inserted=3, tup_updated=1, tup_deleted=1, tup_fetched=4
+    admin.execute(
+        "MERGE INTO items USING (VALUES (2), (4)) AS v (id) ON items.id = v.id"
+        " WHEN MATCHED THEN UPDATE SET n = 2 WHEN NOT MATCHED THEN INSERT VALUES (v.id, 0)"
     )
+    admin.execute("DO $$ BEGIN DELETE FROM items WHERE id = 4; END $$")
+    expected = Counter(xact_commit=8, xact_rollback=2, tup_inserted=4, tup_updated=2, tup_deleted=2, tup_fetched=4)
+    # A shard may apply a commit after the client has its answer.
+    eventually(lambda: counters(connection) - before == expected, lambda: str(counters(connection) - before))
     others = (
         "SELECT numbackends, checksum_failures, stats_reset < now() FROM pg_stat_database WHERE datname = 'monitored'"
     )
@@ -167,3 +172,34 @@ def test_a_query_signals_sessions_with_postgresqls_rights(
 def test_code_neither_signals_nor_reads_the_embedded_servers_statistics(admin: Connection, sql: str) -> None:
     with pytest.raises(errors.FeatureNotSupported):
         admin.execute(sql)
+
+
+def test_a_writer_cannot_signal_the_sessions_of_others(
+    server: SqlServer, admin: Connection, monitor: Connection
+) -> None:
+    admin.execute(f"CREATE USER author PASSWORD '{PASSWORD}' IN ROLE writers")
+    with server.connect("author", password=PASSWORD) as writer:
+        for role in ("NONE", "postgres", "pg_signal_backend", "monitor"):
+            writer.execute(f"SET ROLE {role}")
+            with pytest.raises(errors.InsufficientPrivilege, match="terminate"):
+                writer.execute("SELECT pg_terminate_backend(%s)", [monitor.info.backend_pid])
+
+
+def test_the_texts_are_statements_with_parameters(admin: Connection) -> None:
+    admin.execute("""SELECT n::numeric(5, 2) AS explained, count(*) FROM items
+        WHERE id IN (1, 2) AND n > -1 AND to_jsonb(n) ? 'key' GROUP BY 1 ORDER BY 2 DESC LIMIT 3""")
+    ((text,),) = admin.execute("SELECT query FROM pg_stat_statements WHERE query ~ 'AS explained'")
+    admin.execute(f"PREPARE shown AS {text}")
+    assert admin.execute("EXECUTE shown (0, 0, 'key', 1)").fetchall() == []
+    with pytest.raises(errors.FeatureNotSupported, match="GENERIC_PLAN"):
+        admin.execute(f"EXPLAIN (GENERIC_PLAN) {text}")
+
+
+def test_rights_on_the_extension_that_would_not_hold_are_refused(admin: Connection) -> None:
+    admin.execute("GRANT SELECT ON pg_stat_statements TO monitor")
+    for sql in (
+        "REVOKE SELECT ON public.pg_stat_statements FROM PUBLIC",
+        "GRANT EXECUTE ON FUNCTION pg_stat_statements_reset TO monitor",
+    ):
+        with pytest.raises(errors.FeatureNotSupported):
+            admin.execute(sql)

@@ -67,6 +67,24 @@ def test_code_still_runs_and_gets_unknown_figures(connection: Connection) -> Non
         connection.execute("CREATE MATERIALIZED VIEW kept AS SELECT pg_table_size('parcels')")
 
 
+def test_a_client_without_a_session_gets_unknown_figures(server: SqlServer) -> None:
+    listed = """SELECT pg_table_size(relid), pg_database_size(current_database()), n_tup_ins FROM pg_stat_user_tables
+        WHERE relname = 'parcels'"""
+    with server.cluster.client() as client:
+        assert [tuple(row) for row in client.execute(listed).rows] == [(None, None, None)]
+
+
+def test_the_queries_of_pg_dump_ask_for_no_measurement(connection: Connection) -> None:
+    dumped = "SELECT c.tableoid, c.relpages, c.reltuples FROM pg_class c WHERE relname = 'parcels'"
+    assert connection.execute(dumped).fetchall() == [(1259, 0, -1)]
+
+
+def test_the_functions_of_one_relation_agree_with_the_views(connection: Connection) -> None:
+    compared = """SELECT pg_stat_get_numscans(relid) = seq_scan, pg_stat_get_tuples_inserted(relid) = n_tup_ins,
+        pg_stat_get_numscans('parcels_pkey'::regclass) >= 0 FROM pg_stat_user_tables WHERE relname = 'parcels'"""
+    assert connection.execute(compared).fetchall() == [(True, True, True)]
+
+
 def test_the_size_of_a_database_needs_the_right_to_connect(server: SqlServer, connection: Connection) -> None:
     connection.execute("CREATE DATABASE closed")
     connection.execute("REVOKE CONNECT ON DATABASE closed FROM PUBLIC")
@@ -96,23 +114,25 @@ def test_the_counters_cover_every_path_and_outlast_a_node(server: SqlServer) -> 
             *["SELECT * FROM counted WHERE id = 1", "SELECT * FROM counted WHERE code = 2"] * 3,
             "SELECT count(*) FROM counted WHERE note = ''",
             "SELECT string_agg(md5(note), '') FROM counted",
+            "SELECT count(*) FROM counted WHERE id BETWEEN 5 AND 9",
+            "SELECT string_agg(md5(note), '') FROM counted WHERE id > 90",
             "UPDATE counted SET note = 'x' WHERE id = 3",
             "DO $$ BEGIN DELETE FROM counted WHERE id = 4; END $$",
             "TRUNCATE counted",
         ):
             connection.execute(sql)
-        expected = [(2, True, 100, 1, 100, 8)]
+        expected = [(2, True, 100, 1, 100, 10)]
         eventually(
             lambda: connection.execute(counters).fetchall() == expected,
             lambda: str(connection.execute(counters).fetchall()),
         )
-        assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 5), ("unused", 0)]
+        assert connection.execute(searches).fetchall() == [("by_code", 3), ("counted_pkey", 7), ("unused", 0)]
         server.cluster.kill(1)
         server.cluster.start(1)
         assert connection.execute(counters).fetchall() == expected
         connection.execute("CREATE ROLE outsider")
         connection.execute("SET ROLE outsider")
-        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 100, 8)]
+        assert connection.execute(counters).fetchall() == [(2, None, 100, 1, 100, 10)]
 
 
 def test_a_part_of_a_sum_is_never_shown() -> None:
