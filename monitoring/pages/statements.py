@@ -65,11 +65,7 @@ def statements_page(request: HttpRequest) -> HttpResponse:
         everything, database=chosen.get("database") or None, application=chosen.get("application") or None
     )
     search = request.GET.get("q", "").strip().lower()
-    rows = [
-        row
-        for row in statements.totals(selection)
-        if search in ("", row["fingerprint"]) or (is_reader and search in row["text"].lower())
-    ]
+    rows = [row for row in statements.totals(selection) if _matches(row, search, is_reader)]
     order = chosen.get("order") or "total_s"
     if order in statements.PERCENTILES:
         statements.add_percentiles(rows, selection)
@@ -81,6 +77,14 @@ def statements_page(request: HttpRequest) -> HttpResponse:
     hint = "Text or fingerprint" if is_reader else "Fingerprint"
     content = {"page": page, "order": order, "orders": ORDERS, "search": hint}
     return render_page(request, "monitoring/statements", "Statements", period | content)
+
+
+def _matches(statement: Figures, search: str, is_reader: bool) -> bool:
+    """Returns whether `search` is the statement's fingerprint, or whether its text has all these words."""
+    if search in ("", statement["fingerprint"]):
+        return True
+    text = statement["text"].lower()
+    return is_reader and all(word in text for word in search.split())
 
 
 @staff_page
@@ -103,6 +107,7 @@ def statement_page(request: HttpRequest, id: str) -> HttpResponse:
         "application": application,
         "advice": advice_on_statements(selection, may_read=True),
         "reads_per_row": round(totals[0]["rows_read"] / totals[0]["rows"]) if totals[0]["rows"] else None,
+        "mostly_waits": totals[0]["lock_wait_s"] > totals[0]["total_s"] / 2,
         "senders": sorted(senders, key=lambda sender: -sender["total_s"])[:PAGE_SIZE],
         "charts": [_chart(points, figure, title) for figure, title in TRENDS.items()],
         "plan": statements.last_plan(selection),

@@ -9,6 +9,7 @@ from monitoring.pages.transactions import short_id
 from txstore.protocol.workload import is_transaction
 
 _COLUMNS = re.compile(r"^SELECT (?:(?! FROM ).){30,} FROM ", re.IGNORECASE)
+_QUALIFIER = re.compile(r'"[^" ]+"\.(?=")')
 
 register = template.Library()
 register.filter("age", charts.format_age)
@@ -19,7 +20,12 @@ register.filter("is_transaction", is_transaction)
 
 @register.filter
 def brief_sql(text: str) -> str:
-    """Leaves out a query's long list of columns, which would hide its table and its conditions."""
+    """Leaves out what would hide a statement's conditions: a long list of columns, and the name of its only table in
+    front of each column, as Django writes it.
+    """
+    qualifiers = set(_QUALIFIER.findall(text))
+    if len(qualifiers) == 1 and f"{(qualifier := qualifiers.pop())[:-1]} " in text:
+        text = text.replace(qualifier, "")
     return _COLUMNS.sub("SELECT … FROM ", text, count=1)
 
 

@@ -71,7 +71,8 @@ def trees(response: Workload) -> list[list[WaitNode]]:
     """Returns each tree as a list in depth-first order: its root cause first, and each waiter below the blocker of its
     longest wait.
 
-    The largest tree comes first. Work that neither waits nor blocks is a tree of its own.
+    The tree with the longest wait comes first, because a long queue may still move quickly. Work that neither waits
+    nor blocks is a tree of its own.
     """
     remaining = _wait_nodes(response)
     waiters = defaultdict[str, list[str]](list)
@@ -94,7 +95,11 @@ def trees(response: Workload) -> list[list[WaitNode]]:
                 tree.append(work)
                 stack += [(waiter, [*ancestors, work]) for waiter in reversed(waiters[id])]
         forest.append(tree)
-    return sorted(filter(None, forest), key=len, reverse=True)
+    return sorted(filter(None, forest), key=_urgency, reverse=True)
+
+
+def _urgency(tree: list[WaitNode]) -> tuple[int, int]:
+    return max([work.waits[0].waited_ms for work in tree if work.waits], default=0), len(tree)
 
 
 def _wait_nodes(response: Workload) -> dict[str, WaitNode]:

@@ -92,8 +92,11 @@ def add_percentiles(groups: list[Figures], selection: Selection, by: tuple[str, 
         histogram = histograms[tuple(group[column] for column in by)]
         for name, percent in PERCENTILES.items():
             seconds = percentile(histogram, percent)
-            # The middle of the last bin may lie above its only call.
-            group[name] = None if seconds is None else min(seconds, group["longest_s"])
+            if seconds is not None:
+                # The middle of the last bin may lie above or below the longest call, whose time is known exactly.
+                is_longest = histogram.total() * (100 - percent) < 100
+                seconds = group["longest_s"] if is_longest else min(seconds, group["longest_s"])
+            group[name] = seconds
 
 
 def ranked(groups: list[Figures], order: str) -> list[Figures]:

@@ -12,6 +12,7 @@ from django.test import Client
 from django.utils import timezone
 
 from monitoring.models import KeyUsage, StatementUsage
+from monitoring.templatetags.figures import brief_sql
 from monitoring.workload import running, statements, usage
 from txstore.protocol import ids
 from txstore.protocol.workload import (
@@ -52,6 +53,19 @@ def test_the_root_cause_comes_first_even_if_its_gateway_is_gone() -> None:
     assert shapes == [[(A, 0, 2), (B, 1, 1), (C, 2, 0)], [(D, 0, 0)]]
 
 
+def test_a_long_wait_comes_before_a_long_queue() -> None:
+    idle, stuck = (ids.to_text(ids.new_txn_id(1 << 20, 1, 1, number, "c1", b"abc")) for number in (8, 9))
+    response = waits((C, B), (B, A), (A, ""), (idle, ""), (stuck, idle))
+    response.locks[-1].waited_ms = 60_000
+    assert [tree[0].id for tree in running.trees(response)] == [idle, A, D]
+
+
+def test_a_brief_text_keeps_the_tables_of_a_join_apart() -> None:
+    assert brief_sql('UPDATE "t" SET "n" = "t"."n" WHERE "t"."id" = ?') == 'UPDATE "t" SET "n" = "n" WHERE "id" = ?'
+    for text in ('DELETE FROM "t" USING "u" WHERE "t"."id" = "u"."id"', 'DELETE FROM "s"."t" WHERE "id" = ?'):
+        assert brief_sql(text) == text
+
+
 def test_a_cycle_of_waits_lists_each_member_once() -> None:
     (tree,) = running.trees(waits((B, C), (C, D), (D, B)))
     assert sorted(work.id for work in tree) == sorted([B, C, D])
@@ -89,8 +103,9 @@ def test_the_list_is_searched_filtered_sorted_and_paged(admin_client: Client) ->
     assert listed("") == [f"q{n}" for n in range(29, 4, -1)]
     assert listed("page=2&database=shop") == ["q4", "q3", "q2", "q1", "q0"]
     assert (listed("own=on")[0], listed("order=p99_s")[0]) == ("canary", "Job")
-    for query in ("q=jO", "database=bi", "application=cron", f"q={statements.fingerprint('Job')}"):
+    for query in ("q=jO", "q=b+j", "database=bi", "application=cron", f"q={statements.fingerprint('Job')}"):
         assert listed(query) == ["Job"]
+    assert admin_client.get("/admin/statements/?q=job").context["page"][0]["p99_s"] == 9
     assert listed("until=2020-01-01") == []
 
 
