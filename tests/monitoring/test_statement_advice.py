@@ -26,7 +26,7 @@ def advise(
     scan: ScanCounts, loop: LoopCounts, may_read: bool = True, *more: ScanCounts, **selected: str
 ) -> list[Advice]:
     period = StatisticsPeriod(
-        1, 1, [StatementCounts(LOOP.text, 1_000, database="db")], [], [], 0, [scan, *more], [loop]
+        1, 1, [StatementCounts(LOOP.text, 1_000, database="db")], [], [], scans=[scan, *more], loops=[loop]
     )
     cluster: Any = SimpleNamespace(statistics=lambda after: Workload(periods=[period]))
     now = timezone.now()

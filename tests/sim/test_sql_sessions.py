@@ -181,10 +181,10 @@ SET_KEY = "SET txstore.idempotency_key = '0197a0b1-0000-7000-8000-0000000000ff'"
 @pytest.mark.parametrize(
     "messages",
     [
-        [parse("SELECT once(9), point(1, 2)"), bind(results=(1,)), execute(), SYNC],
+        [parse("SELECT once(9), 'a'::tsvector"), bind(results=(1,)), execute(), SYNC],
         [parse("SELECT once(9)"), bind(results=(0, 0, 0)), execute(), SYNC],
         ["SET client_encoding = latin1", "SELECT once(9), chr(8364)"],
-        ["COPY (SELECT once(9), point(1, 2)) TO STDOUT (FORMAT binary)"],
+        ["COPY (SELECT once(9), 'a'::tsvector) TO STDOUT (FORMAT binary)"],
     ],
     ids=["binary", "formats", "encoding", "copy"],
 )
