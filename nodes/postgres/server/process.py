@@ -16,6 +16,7 @@ import logging
 import os
 import pwd
 import resource
+import secrets
 import select
 import shutil
 import signal
@@ -40,6 +41,7 @@ SETUP = Path(__file__).parents[1] / "setup"
 # The files of SETUP get these arrays in psql's notation for variables, as in :'extensions'.
 SETUP_ARRAYS = {"extensions": sorted(EXTENSIONS), "tuning_settings": sorted(tuning.SETTINGS)}
 MAX_MEMORY_BYTES = 1 << 30  # for each of the server's processes
+FIRST_OBJECT_IDS = range(10_000_000, 50_000_000)  # a server begins with one of these, well below the ids of roles
 RESTART_DELAY_S = 0.5  # the least time between two starts
 START_TIMEOUT_S = 120.0
 READY_MESSAGE = "ready to accept connections"
@@ -141,6 +143,8 @@ class PostgresServer:
         with tarfile.open(self._template()) as archive:
             archive.extraction_filter = getattr(tarfile, "fully_trusted_filter", None)
             archive.extractall(data)
+        # A tool may still have an id from an earlier server, or from another node's. That must not name another object.
+        self._run_to_completion("pg_resetwal", f"--next-oid={secrets.choice(FIRST_OBJECT_IDS)}", data)
         for stale in self.socket_dir.glob(".s.PGSQL.*"):
             stale.unlink()
         return data
@@ -202,7 +206,7 @@ class PostgresServer:
         self._run_to_completion("postgres", *single_user, "template1", stdin_text=sql)
 
     def _run_to_completion(self, *command: Any, stdin_text: str = "") -> None:
-        # These programs are not confined, because they run only our own scripts, and need a shell.
+        # These programs are not confined, because they get only our own scripts and files, and some need a shell.
         process = self._start(*command, stderr=subprocess.PIPE, is_trusted=True)
         _, printed = process.communicate(stdin_text)
         if process.returncode:

@@ -108,6 +108,24 @@ def test_it_comes_back_and_each_write_happens_once(local_cluster: LocalCluster, 
     assert client.query("SELECT value FROM counters WHERE id = 1")[0] == [len(latencies)]
 
 
+def test_an_object_id_of_an_earlier_server_names_nothing(local_cluster: LocalCluster, client: Cluster) -> None:
+    """pgAdmin keeps the ids of its tree, and drops whatever has the chosen one by then."""
+
+    def view_ids_of_new_server() -> set[int]:
+        server = pids_of(local_cluster, "postgres")[0]
+        kill_all([server])
+        eventually(lambda: pids_of(local_cluster, "postgres")[:1] not in ([], [server]), "no new server has started")
+        return {id for (id,) in client.query("SELECT oid::int8 FROM pg_class WHERE relname IN ('kept', 'obsolete')")}
+
+    client.execute("CREATE VIEW obsolete AS SELECT 1")
+    (stale_id,) = view_ids_of_new_server()
+    client.execute("DROP VIEW obsolete")
+    client.execute("CREATE VIEW kept AS SELECT 1")
+    (new_id,) = view_ids_of_new_server()
+    client.execute("DROP VIEW kept")
+    assert new_id != stale_id
+
+
 @pytest.mark.long
 def test_a_known_simple_statement_does_not_wait_for_it(local_cluster: LocalCluster, client: Cluster) -> None:
     statements = ["SELECT value FROM counters WHERE id = $1", "UPDATE counters SET value = value + 1 WHERE id = $1"]
