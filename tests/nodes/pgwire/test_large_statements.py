@@ -460,7 +460,7 @@ def test_a_scan_that_the_shards_could_run_uses_the_cache_when_it_is_repeated(cli
 def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client):
     client.execute("UPDATE account SET bytes = repeat('x', 500)::bytea")
     wait_for_cache(client)
-    sql = f"SELECT {', '.join(['bytes'] * 60)} FROM account WHERE id % 1000 % 999 < $1"
+    sql = f"SELECT {', '.join(['bytes'] * 90)} FROM account WHERE id % 1000 % 999 < $1"  # 18 MB; a user may keep 15
     assert len(client.query(sql, [2])) == 1
     first = client.submit(Request([Statement(sql, [999], may_spool=True)], TIMEOUT_MS)).results[0]
     assert first.rows
