@@ -10,6 +10,8 @@ members that reflect it.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
@@ -35,6 +37,13 @@ EARLY_ORDER_TICKS = 3 * REPORT_TICKS  # an order waits this long for the first r
 SMOOTHING_TICKS = 10_000 // TICK_MS  # loads are averaged over about this time
 
 
+class _WaitingRequest(NamedTuple):
+    """An operator's request, and the tick at which it first arrived."""
+
+    message: AdminRequest
+    arrived_at: int
+
+
 class Balancer:
     """Builds the cluster's state from the nodes' reports, and proposes the decisions that follow as new members of
     `s0`.
@@ -54,8 +63,7 @@ class Balancer:
         self._steady_since = 0  # the tick at which `_up` last changed
         self._loads: dict[str, float] = {}  # each group's smoothed requests per second
         self._hot_since: dict[str, int] = {}  # the tick since which a group's load has been above `split_load`
-        self._requests: dict[tuple[int, int], AdminRequest] = {}  # these wait, in the order of their arrival
-        self._arrived_at: dict[tuple[int, int], int] = {}  # the tick of each one's arrival
+        self._requests: dict[tuple[int, int], _WaitingRequest] = {}  # in the order of their arrival
 
     def on_report(self, sender: int, report: NodeReport) -> None:
         if sender not in self._reports or self._reports[sender].sent_at < report.sent_at:
@@ -66,8 +74,7 @@ class Balancer:
         """Queues an operator's request for the next tick, or refers its gateway to the leader of `s0`."""
         if group.served_epoch:
             key = (message.gateway, message.request_id)
-            self._requests.setdefault(key, message)
-            self._arrived_at.setdefault(key, self._driver.now)
+            self._requests.setdefault(key, _WaitingRequest(message, self._driver.now))
         else:
             self._driver.send(message.gateway, GATEWAY, AdminResponse(message.request_id, group.leader))
 
@@ -78,7 +85,6 @@ class Balancer:
         # Only a leader with the newest membership acts. A dropped request is repeated by its gateway.
         if group is None or not group.served_epoch or group.configuration.slot < self._placement.membership_slot:
             self._requests.clear()
-            self._arrived_at.clear()
             return
         if self._epoch != group.served_epoch:
             self._epoch = group.served_epoch
@@ -91,10 +97,9 @@ class Balancer:
         is_due = now - self._round_at >= (BUSY_ROUND_TICKS if membership.moves or membership.leaving else REPORT_TICKS)
         if not (is_due or self._requests) or not self._watch_nodes():
             return
-        for key, message in list(self._requests.items()):
-            if self._placement.is_stable(group) and self._answer(group, message):
+        for key, request in list(self._requests.items()):
+            if self._placement.is_stable(group) and self._answer(group, request):
                 del self._requests[key]
-                del self._arrived_at[key]
         if is_due and self._placement.is_stable(group):
             self._measure_loads()
             self._round_at = now
@@ -102,7 +107,7 @@ class Balancer:
             if members != group.configuration.members:
                 self._placement.reconfigure(group, members)
 
-    def _answer(self, group: Replica, message: AdminRequest) -> bool:
+    def _answer(self, group: Replica, request: _WaitingRequest) -> bool:
         """Answers a request and returns True. If its order changes the members, it proposes them instead and returns
         False.
 
@@ -110,8 +115,9 @@ class Balancer:
         move has ended, and an order for a new shard until that has reported.
         """
         state = self.state(group)
+        message = request.message
         command = message.command
-        may_wait = self._driver.now - self._arrived_at[message.gateway, message.request_id] < EARLY_ORDER_TICKS
+        may_wait = self._driver.now - request.arrived_at < EARLY_ORDER_TICKS
         if may_wait and isinstance(command, SplitShard | MoveReplica) and is_early(state, command):
             return False
         response = AdminResponse(message.request_id, group.leader, True, state.membership)
@@ -119,7 +125,8 @@ class Balancer:
             if isinstance(command, CancelMove):
                 # While the request waits, the group may get a new move, which it does not mean.
                 command = CancelMove(command.group, move_to_cancel(state, command).id)
-                self._requests[message.gateway, message.request_id] = replace(message, command=command)
+                narrowed = replace(message, command=command)
+                self._requests[message.gateway, message.request_id] = _WaitingRequest(narrowed, request.arrived_at)
             if command is not None and (members := apply_order(state, command)) != group.configuration.members:
                 self._placement.reconfigure(group, members)
                 return False

@@ -12,7 +12,8 @@ from nodes.core.engine import StoreBlocked
 from nodes.core.txn.entries import Spill
 from nodes.core.txn.participant.state import Flush
 from nodes.messages import RecoveryPoint
-from tests.sim.env.timeline import SECOND
+from tests.sim.checks.reference_model import ReferenceModel
+from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows
 from txstore.errors import DiskFull
@@ -132,6 +133,17 @@ def test_a_lasting_shortage_shortens_the_history() -> None:
         assert cluster.leader_of("s1").machine.state.watermarks.horizon == 0
         cluster.run(4 * SECOND)
         assert cluster.leader_of("s1").machine.state.watermarks.horizon > client.response.commit_ts
+
+
+def test_the_simulator_allows_a_shorter_history_only_while_a_disk_is_low() -> None:
+    model = ReferenceModel(initial_shards=1)
+    model.on_timestamp(node=1, ts=7, after=0, sent_at=SECOND)
+    model.timeline.now = 2 * SECOND + model.constants.shortest_history_ms * MS
+    assert model.must_keep_history(7)
+    model.low_disk_until = 2 * SECOND
+    assert model.must_keep_history(7)
+    model.low_disk_until = model.timeline.now
+    assert not model.must_keep_history(7)
 
 
 def test_a_shortened_history_keeps_what_a_recovery_would_go_back_to() -> None:

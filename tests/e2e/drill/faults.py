@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,8 +9,8 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple
 
 from tests.e2e.drill.testbed import ADD, DrillTestbed
-from tests.support import programs, small_disk
-from tests.support.processes import die_with_parent
+from tests.support import small_disk
+from tests.support.slow_disk import delayed_syncs
 
 SYNC_DELAY_US = 300_000
 HOLD_S = 60
@@ -46,14 +45,8 @@ def hung_node(testbed: DrillTestbed) -> Iterator[str]:
 
 @contextmanager
 def slow_disk(testbed: DrillTestbed) -> Iterator[str]:
-    calls = "fsync,fdatasync"
-    pid = testbed.cluster.processes[2].pid
-    options = f"-qq -f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={SYNC_DELAY_US} -p {pid}"
-    with subprocess.Popen([*die_with_parent(), programs.COMMON_BIN / "strace", *options.split()]) as tracer:
-        try:
-            yield "the disk of n2 is slow"
-        finally:
-            tracer.terminate()
+    with delayed_syncs([testbed.cluster.processes[2].pid], SYNC_DELAY_US):
+        yield "the disk of n2 is slow"
 
 
 @contextmanager

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -14,8 +13,9 @@ from typing import NamedTuple
 import psutil
 
 from tests.e2e.hosts.network import Machine
-from tests.support import programs, small_disk
+from tests.support import small_disk
 from tests.support.processes import is_alive
+from tests.support.slow_disk import delayed_syncs
 from tests.support.waiting import eventually
 
 SYNC_DELAY_US = 3_000_000
@@ -88,13 +88,8 @@ def _frozen_up(machine: Machine) -> Iterator[None]:
 def _slow_disk(machine: Machine) -> Iterator[None]:
     """Delays each sync of each program. None of them may be restarted for that."""
     pids = [child.pid for child in _up(machine).children()]
-    calls = "fsync,fdatasync"
-    options = f"-qq -f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={SYNC_DELAY_US}".split()
-    with subprocess.Popen([programs.COMMON_BIN / "strace", *options, *(f"-p{pid}" for pid in pids)]) as tracer:
-        try:
-            yield
-        finally:
-            tracer.terminate()
+    with delayed_syncs(pids, SYNC_DELAY_US):
+        yield
     assert all(map(is_alive, pids)), machine.output()
 
 

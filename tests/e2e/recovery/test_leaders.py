@@ -11,6 +11,7 @@ import pytest
 from tests.e2e.faults.elections import epochs
 from tests.support import bank
 from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.slow_disk import delayed_syncs
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually
 from txstore.client import Cluster
@@ -59,6 +60,19 @@ def test_leadership_moves_to_the_requested_node_and_back(
     assert back.leader == before
     assert back.epoch > moved.epoch
     increment(client, local_cluster.shards)
+
+
+@pytest.mark.system
+def test_a_leader_whose_disk_alone_is_slow_gives_way(local_cluster: LocalCluster, client: Cluster) -> None:
+    slow = local_cluster.leader_of("s1")
+
+    def has_given_way() -> bool:
+        increment(client, local_cluster.shards)
+        return local_cluster.leader_of("s1") != slow
+
+    with delayed_syncs([local_cluster.processes[slow].pid], delay_us=3_500_000):
+        eventually(has_given_way)
+    assert "because its disk is slower" in (local_cluster.data_dir(slow) / "log").read_text()
 
 
 def test_an_unknown_group_or_node_is_refused(client: Cluster) -> None:

@@ -151,9 +151,11 @@ class InvariantMonitor:
         gateway.attempts.remember_outcome, gateway.interactive.on_ended = watched_end, watched_ended  # type: ignore[method-assign]
 
     def poll_periodically(self, cluster: SimCluster) -> None:
-        """Checks the locks and clocks now, and then every POLL_INTERVAL."""
+        """Checks the locks and clocks and notes low disks, now and then every POLL_INTERVAL."""
         self.locks.poll(cluster)
         self.clocks.poll(cluster)
+        if any(driver.disk.write_error for driver in cluster.drivers()):
+            self.model.low_disk_until = cluster.timeline.now + POLL_INTERVAL
         cluster.timeline.at(POLL_INTERVAL, lambda: self.poll_periodically(cluster))
 
     def poll(self, drivers: list[Driver], lost: set[tuple[int, str]]) -> None:

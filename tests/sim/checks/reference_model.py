@@ -147,10 +147,12 @@ class ShardModel:
             f"{self.group} forgets outcomes of ids that it still accepts: {new}",
         )
         constants = self.model.constants
-        ages = (constants.txn_age_max_ms, constants.outcomes_kept_ms, constants.history_kept_ms)
-        for watermark, age_ms in zip((entry.txn_horizon, entry.outcome_horizon, entry.horizon), ages, strict=True):
-            message = f"{self.group} forgets data earlier than promised"
-            require(not self.model.is_younger(watermark, age_ms), "garbage collection", message)
+        is_early = (
+            self.model.is_younger(entry.txn_horizon, constants.txn_age_max_ms)
+            or self.model.is_younger(entry.outcome_horizon, constants.outcomes_kept_ms)
+            or self.model.must_keep_history(entry.horizon)
+        )
+        require(not is_early, "garbage collection", f"{self.group} forgets data earlier than promised")
         for txn in self.prepared:
             require(
                 ids.time_of(txn) > new.txn_horizon,
@@ -377,6 +379,7 @@ class ReferenceModel:
         self.reservations: dict[bytes, range] = {}  # the catalog versions that each transaction tried to reserve
         self._reserved_for: dict[bytes, bytes] = {}  # such a transaction -> the one that uses its versions
         self.max_commit_ts = 0  # the largest commit_ts in any log
+        self.low_disk_until = 0  # the simulator's time after which no disk has been low; 0 if none ever was
         self.constants = Constants()  # replaced by the run's constants
         self.timeline = Timeline()  # replaced by the run's timeline
         self._timestamp_requests: list[tuple[int, int]] = []  # (time of the request, timestamp) for the oracle, sorted
@@ -507,6 +510,13 @@ class ReferenceModel:
         found = [each for each, versions in self.reservations.items() if version in versions and each in self.committed]
         is_own = len(found) == 1 and self._reserved_for.setdefault(found[0], txn) == txn
         require(is_own, "15 tables", f"{txn.hex()} has not reserved the version {version}")
+
+    def must_keep_history(self, ts: int) -> bool:
+        """Returns whether reads at `ts` are still promised. Only while a disk is low is that promise shorter."""
+        last_low_at = min(self.low_disk_until, self.timeline.now)
+        if last_low_at and not self.is_younger(ts, self.constants.shortest_history_ms, last_low_at):
+            return False
+        return self.is_younger(ts, self.constants.history_kept_ms)
 
     def is_younger(self, ts: int, age_ms: int, now: int = 0) -> bool:
         """Returns whether `ts` was issued less than `age_ms` before `now`, which defaults to the present.
