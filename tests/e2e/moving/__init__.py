@@ -1,0 +1,1 @@
+"""Tests backups, feeds, files, named locks and the examples of the docs."""

@@ -1,0 +1,33 @@
+"""Defines the errors of a move. Each message says what went wrong and what to do, and has no password.
+
+MoveError               the mover stops, or refuses a request; somebody has to act
+├── SourceUnavailable   the source does not answer; the mover tries again
+├── SchemaChanged       one side no longer has the schema that was copied
+├── SlotLost            the source no longer has the changes that the store lacks
+├── Diverged            a change does not fit the rows of the side that should get it
+└── FenceBlocked        the application's transactions have not ended in time; nothing was changed
+"""
+
+
+class MoveError(Exception):
+    """A move cannot go on as it was asked to."""
+
+
+class SourceUnavailable(MoveError):
+    """The source does not answer, or has ended the connection."""
+
+
+class SchemaChanged(MoveError):
+    """The schema has changed since it was copied. The message names the objects."""
+
+
+class SlotLost(MoveError):
+    """The replication slot is gone, is invalid, or has moved past what the store has applied."""
+
+
+class Diverged(MoveError):
+    """A row that should be changed is missing, or one that should be added conflicts with another."""
+
+
+class FenceBlocked(MoveError):
+    """The source's writes could not be stopped in time, so they go on."""

@@ -1,0 +1,224 @@
+"""Keeps the record of each move in the store, so that any host can show it, and any mover can resume it.
+
+A record has *parts*, which are rows of their own, because different programs write them at different rates.
+
+*Invariant*: a mover's transaction commits only while its token is in the record. Each mover writes a new token before
+it reads the state. So no write of an earlier mover, or of an earlier attempt, can take effect after that read.
+"""
+
+from __future__ import annotations
+
+import time
+from enum import StrEnum
+from typing import TypeVar
+from uuid import uuid4
+
+import msgspec
+
+from txstore.client import Cluster
+from txstore.errors import UNDEFINED_TABLE, StoreError
+from txstore.protocol.requests import Request, Statement
+from txstore.server.moving.changes import Table
+
+TIMEOUT_S = 30.0
+SILENT_AFTER_S = 10.0  # a mover reports every second
+
+# No backup has a table whose name begins like this one's. A restored record would not fit the source's slot.
+_CREATE = """CREATE TABLE IF NOT EXISTS txstore_system_host_moves
+    (database TEXT, part TEXT, value TEXT NOT NULL, PRIMARY KEY (database, part))"""
+_ADD = "INSERT INTO txstore_system_host_moves VALUES ($1, $2, $3)"
+_UPDATE = "UPDATE txstore_system_host_moves SET value = $3 WHERE database = $1 AND part = $2"
+_READ = "SELECT value FROM txstore_system_host_moves WHERE database = $1 AND part = $2"
+_EXPECT = f"{_READ} AND value = $3 FOR SHARE"
+_DELETE = "DELETE FROM txstore_system_host_moves WHERE database = $1"
+_LIST = "SELECT database, part, value FROM txstore_system_host_moves WHERE part IN ('Identity', 'State', 'Progress')"
+
+
+class Phase(StrEnum):
+    """Says how far a move has come. docs/architecture/24-moving.md has the transitions."""
+
+    PREPARING = "preparing"  # the publication, the slot and the schema are being made
+    COPYING = "copying"
+    FOLLOWING = "following"  # the source takes the writes, and the store follows it
+    CUTTING_OVER = "cutting over"
+    MOVED = "moved"  # the store takes the writes, and the source follows it
+    RETURNING = "returning"
+    RETURNED = "returned"  # the source takes the writes again, and the store's copy is outdated
+    FINISHING = "finishing"
+    ABANDONING = "abandoning"
+
+
+class Action(StrEnum):
+    """Lists what a command can ask of the mover."""
+
+    VERIFY = "verify"
+    CUTOVER = "cutover"
+    BACK = "back"
+    FINISH = "finish"
+    ABANDON = "abandon"
+
+
+class Identity(msgspec.Struct):
+    """The part that never changes. `name` is that of all objects at the `source`, whose address has no password."""
+
+    name: str
+    source: str
+
+
+class Token(msgspec.Struct):
+    """The part that names the present mover."""
+
+    token: str = ""
+
+
+class Plan(msgspec.Struct):
+    """The part that says what is moved. `fingerprints` describe the source's schema (source/schema_watch.py)."""
+
+    tables: list[Table] = []
+    fingerprints: dict[str, str] = {}
+
+
+class State(msgspec.Struct):
+    """The part that changes together with the rows.
+
+    The store has all transactions of the source that have committed below `lsn`. While the copy is not consistent,
+    `copied_at` has the LSN of each complete table's snapshot, by its oid. `way_back_ts` is the timestamp of the cutover.
+    """
+
+    phase: Phase = Phase.PREPARING
+    lsn: int = 0
+    copied_at: dict[int, int] = {}
+    way_back_ts: int = 0
+
+
+class Progress(msgspec.Struct):
+    """The part that the mover reports every second, at `reported_at` (seconds since 1970, or 0 before the first).
+
+    `problem` says why it is waiting, or why it `has_stopped`. `total_rows` is an estimate. `lag_s` is the age of the
+    oldest commit that the following side may lack. The slot makes the source keep `slot_bytes` of its log, which has
+    grown by `wal_bytes_per_s` lately. The source drops the slot after `slot_room_bytes` more, or never if that is None.
+    """
+
+    reported_at: float = 0.0
+    host: str = ""
+    activity: str = ""
+    problem: str = ""
+    has_stopped: bool = False
+    copied_tables: int = 0
+    total_tables: int = 0
+    copied_rows: int = 0
+    total_rows: int = 0
+    lag_s: float = 0.0
+    slot_bytes: int = 0
+    slot_room_bytes: int | None = None
+    wal_bytes_per_s: float = 0.0
+
+    @property
+    def is_alive(self) -> bool:
+        return not self.has_stopped and time.time() - self.reported_at < SILENT_AFTER_S
+
+
+class Order(msgspec.Struct):
+    """The part in which a command asks for an `action`. It is withdrawn unless a mover begins it by `expires_at`."""
+
+    id: str = ""
+    action: Action = Action.VERIFY
+    expires_at: float = 0.0
+
+
+class Answer(msgspec.Struct):
+    """The part in which the mover answers the order with this `id`."""
+
+    id: str = ""
+    is_success: bool = False
+    lines: list[str] = []
+
+
+Part = TypeVar("Part", Identity, Token, Plan, State, Progress, Order, Answer)
+
+
+class Summary(msgspec.Struct):
+    """Describes the move into `database` for the terminal, the admin and the health check."""
+
+    database: str
+    identity: Identity
+    state: State
+    progress: Progress
+
+
+def summaries(cluster: Cluster, timeout: float = TIMEOUT_S) -> list[Summary]:
+    """Returns all moves, in the order of their databases. Raises a StoreError if the cluster does not answer."""
+    by_database: dict[str, dict[str, str]] = {}
+    for database, part, value in _query(cluster, _LIST, [], timeout):
+        by_database.setdefault(database, {})[part] = value
+    return [
+        Summary(
+            database,
+            msgspec.json.decode(parts["Identity"], type=Identity),
+            msgspec.json.decode(parts["State"], type=State),
+            msgspec.json.decode(parts["Progress"], type=Progress),
+        )
+        for database, parts in sorted(by_database.items())
+    ]
+
+
+def _query(cluster: Cluster, sql: str, params: list[str], timeout: float) -> list[list[str]]:
+    try:
+        return cluster.execute(sql, params, timeout=timeout).rows
+    except StoreError as error:
+        if error.info.sqlstate != UNDEFINED_TABLE:  # nothing was ever moved
+            raise
+        return []
+
+
+class Record:
+    """The record of the move into one `database`. The client must be in the default database.
+
+    Its methods raise a StoreError. That is ExpectationFailed if the record is gone, or if another mover has taken over.
+    """
+
+    def __init__(self, cluster: Cluster, database: str) -> None:
+        self.cluster = cluster
+        self.database = database
+        self._token = Token()
+
+    def create(self, identity: Identity) -> None:
+        """Raises ConstraintViolation if the database has a move already."""
+        self.cluster.execute(_CREATE, timeout=TIMEOUT_S)
+        parts = [identity, Token(), Plan(), State(), Progress(), Order(), Answer()]
+        self._submit([Statement(_ADD, self._params(part)) for part in parts])
+
+    def read(self, kind: type[Part]) -> Part | None:
+        """Returns None if the database has no move."""
+        for (value,) in _query(self.cluster, _READ, [self.database, kind.__name__], TIMEOUT_S):
+            return msgspec.json.decode(value, type=kind)
+        return None
+
+    def take_over(self) -> None:
+        """Makes this the record of the present mover, and so ends the writes of all earlier ones."""
+        self._token = Token(uuid4().hex)
+        self._submit([self.saving(self._token)])
+
+    def guard(self) -> Statement:
+        """Returns the statement that each transaction of a mover must have."""
+        return Statement(_EXPECT, self._params(self._token), expect_rows=1)
+
+    def saving(self, part: Part) -> Statement:
+        return Statement(_UPDATE, self._params(part), expect_rows=1)
+
+    def save(self, part: Part) -> None:
+        """Saves a part for the mover."""
+        self._submit([self.guard(), self.saving(part)])
+
+    def place(self, order: Order) -> None:
+        """Saves an order for a command."""
+        self._submit([self.saving(order)])
+
+    def deletion(self) -> Statement:
+        return Statement(_DELETE, [self.database])
+
+    def _params(self, part: msgspec.Struct) -> list[str]:
+        return [self.database, type(part).__name__, msgspec.json.encode(part).decode()]
+
+    def _submit(self, statements: list[Statement]) -> None:
+        self.cluster.submit(Request(statements, round(TIMEOUT_S * 1000), key=str(uuid4())))

@@ -1,0 +1,112 @@
+"""Connects to the source, and keeps its password out of all that is shown, stored or passed on a command line."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
+
+from txstore.server.moving.errors import MoveError, SourceUnavailable
+
+Connection = psycopg.Connection[tuple[Any, ...]]
+
+_SECRETS = ("password", "sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key")
+# These notice a dead peer within about half a minute.
+_DEFAULTS = {
+    "connect_timeout": "10",
+    "keepalives_idle": "10",
+    "keepalives_interval": "5",
+    "keepalives_count": "4",
+    "tcp_user_timeout": "30000",
+}
+# The first ones fix the texts of values (changes.py). The others undo the limits that an application may have set for
+# its database or role, and let the source end the session of a mover whose host has died.
+_SETTINGS = {
+    "DateStyle": "ISO, MDY",
+    "IntervalStyle": "postgres",
+    "TimeZone": "UTC",
+    "bytea_output": "hex",
+    "extra_float_digits": "3",
+    "lc_monetary": "C",
+    "xmloption": "content",
+    "standard_conforming_strings": "on",
+    "search_path": "pg_catalog, pg_temp",
+    "row_security": "off",
+    "synchronous_commit": "on",
+    "default_transaction_isolation": "read committed",
+    "default_transaction_read_only": "off",
+    "statement_timeout": "0",
+    "lock_timeout": "0",
+    "idle_in_transaction_session_timeout": "0",
+    "idle_session_timeout": "0",
+    "transaction_timeout": "0",
+    "wal_sender_timeout": "0",
+    "tcp_keepalives_idle": "10",
+    "tcp_keepalives_interval": "5",
+    "tcp_keepalives_count": "4",
+}
+# An older server lacks some of the settings.
+_APPLY_SETTINGS = """SELECT pg_catalog.set_config(name, value, false)
+    FROM pg_catalog.json_each_text({}) AS wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL"""
+_REFUSALS = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
+
+
+class Source:
+    """The address of the source, as a URL or as libpq's keywords. Raises MoveError if that is malformed.
+
+    `address` has no password, so it may be shown and stored. Without one, libpq uses PGPASSWORD or ~/.pgpass.
+    """
+
+    def __init__(self, address: str) -> None:
+        try:
+            self._keywords = {key: str(value) for key, value in conninfo_to_dict(address).items()}
+        except psycopg.Error:
+            # libpq's message quotes the text, which may have the password.
+            raise MoveError("the source's address is malformed: give it as postgresql://USER@HOST/DATABASE") from None
+        public = {key: value for key, value in self._keywords.items() if key not in _SECRETS}
+        self.address = make_conninfo("", **public)
+
+    def __repr__(self) -> str:
+        return f"Source({self.address!r})"
+
+    def environment(self) -> dict[str, str]:
+        """Returns the environment in which a program such as pg_dump can connect to `address`."""
+        password = self._keywords.get("password")
+        return {**os.environ, "PGPASSWORD": password} if password else dict(os.environ)
+
+    def connect(self, is_replication: bool = False) -> Connection:
+        """Returns a connection in autocommit mode. Raises SourceUnavailable, or MoveError if the log-in is refused."""
+        keywords = {**_DEFAULTS, **self._keywords, "client_encoding": "UTF8", "application_name": "txstore move"}
+        if is_replication:
+            keywords["replication"] = "database"
+        try:
+            connection = psycopg.connect(make_conninfo("", **keywords), autocommit=True, prepare_threshold=None)
+        except psycopg.Error as error:
+            # libpq gives no sqlstate for a failed connection.
+            reason = " ".join(str(error).split())
+            if any(refusal in reason for refusal in _REFUSALS):
+                advice = "correct the address, or give the password in PGPASSWORD or ~/.pgpass"
+                raise MoveError(f"the source refuses the log-in ({reason}): {advice}") from None
+            raise SourceUnavailable(f"the source does not answer ({reason})") from None
+        with source_errors():
+            settings = psycopg.sql.Literal(psycopg.types.json.Json(_SETTINGS))
+            connection.execute(psycopg.sql.SQL(_APPLY_SETTINGS).format(settings))
+        return connection
+
+
+@contextmanager
+def source_errors() -> Iterator[None]:
+    """Turns psycopg's errors into SourceUnavailable if another attempt may succeed, and into MoveError otherwise."""
+    try:
+        yield
+    except psycopg.Error as error:
+        reason = error.diag.message_primary or " ".join(str(error).split())
+        sqlstate = error.sqlstate or "08006"
+        # These classes are those of connections, of rolled back transactions, of resources and of shutdowns.
+        if isinstance(error, psycopg.OperationalError) and sqlstate[:2] in ("08", "40", "53", "57"):
+            raise SourceUnavailable(f"the source does not answer ({reason})") from error
+        raise MoveError(f"the source reports: {reason}") from error
