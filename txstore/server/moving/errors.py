@@ -8,6 +8,17 @@ MoveError               the mover stops, or refuses a request; somebody has to a
 └── FenceBlocked        the application's transactions have not ended in time; nothing was changed
 """
 
+from txstore.client.transaction import NOT_OPEN
+from txstore.errors import (
+    ExpectationFailed,
+    NotFound,
+    OutcomeUnknown,
+    ResultsLost,
+    StoreError,
+    TransactionAborted,
+    Unavailable,
+)
+
 
 class MoveError(Exception):
     """A move cannot go on as it was asked to."""
@@ -31,3 +42,12 @@ class Diverged(MoveError):
 
 class FenceBlocked(MoveError):
     """The source's writes could not be stopped in time, so they go on."""
+
+
+def is_transient(error: Exception) -> bool:
+    """Returns whether a new attempt, which begins by reading the record, may get past the error."""
+    if not isinstance(error, StoreError):
+        return isinstance(error, SourceUnavailable)
+    # ExpectationFailed comes from the record's guard, and NotFound from a node that has forgotten a transaction.
+    kinds = (Unavailable, OutcomeUnknown, ResultsLost, TransactionAborted, ExpectationFailed, NotFound)
+    return error.info.retryable or isinstance(error, kinds) or error.info.sqlstate == NOT_OPEN

@@ -2,8 +2,9 @@
 
 A record has *parts*, which are rows of their own, because different programs write them at different rates.
 
-*Invariant*: a mover's transaction commits only while its token is in the record. Each mover writes a new token before
-it reads the state. So no write of an earlier mover, or of an earlier attempt, can take effect after that read.
+*Invariant*: a mover's transaction that changes rows or the state commits only while its token is in the record.
+Each mover writes a new token before it reads the state. So no write of an earlier mover, or of an earlier attempt, can
+take effect after that read.
 """
 
 from __future__ import annotations
@@ -81,8 +82,8 @@ class Plan(msgspec.Struct):
 class State(msgspec.Struct):
     """The part that changes together with the rows.
 
-    The store has all transactions of the source that have committed below `lsn`. While the copy is not consistent,
-    `copied_at` has the LSN of each complete table's snapshot, by its oid. `way_back_ts` is the timestamp of the cutover.
+    The store has all transactions of the source that have committed below `lsn`. During the copy, `copied_at` has the
+    LSN of each complete table's snapshot, by the table's oid. `way_back_ts` is the timestamp of the cutover.
     """
 
     phase: Phase = Phase.PREPARING
@@ -119,7 +120,7 @@ class Progress(msgspec.Struct):
 
 
 class Order(msgspec.Struct):
-    """The part in which a command asks for an `action`. It is withdrawn unless a mover begins it by `expires_at`."""
+    """The part in which a command asks for an `action`. The command extends `expires_at` while it waits."""
 
     id: str = ""
     action: Action = Action.VERIFY
@@ -208,11 +209,23 @@ class Record:
 
     def save(self, part: Part) -> None:
         """Saves a part for the mover."""
-        self._submit([self.guard(), self.saving(part)])
+        self.commit(self.saving(part))
 
-    def place(self, order: Order) -> None:
-        """Saves an order for a command."""
-        self._submit([self.saving(order)])
+    def commit(self, *statements: Statement) -> None:
+        """Runs the statements as one transaction of the mover."""
+        self._submit([self.guard(), *statements])
+
+    def post(self, part: Order | Progress) -> None:
+        """Saves one of the parts that need no token."""
+        self._submit([self.saving(part)])
+
+    def open_order(self) -> Order | None:
+        """Returns the order for which a command is waiting, if there is one."""
+        order = self.read(Order)
+        if order is None or order.expires_at < time.time():
+            return None
+        answer = self.read(Answer)
+        return None if answer is None or answer.id == order.id else order
 
     def deletion(self) -> Statement:
         return Statement(_DELETE, [self.database])
