@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -20,9 +21,10 @@ import pytest
 
 from nodes.postgres.server.installation import installation
 from tests.support.cluster import free_ports
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 
 BINARIES = installation()
+BINARIES_15 = Path("/usr/lib/postgresql/15/bin")  # of Debian's package postgresql-15
 NOBODY = pwd.getpwnam("nobody")
 
 
@@ -34,19 +36,24 @@ def _as_user() -> list[str]:
 
 
 class PostgresServer:
-    """One server with data of its own; `settings` are `name=value`. `address` is its connection string."""
+    """One server with data of its own; `settings` are `name=value`. `address` is its connection string.
 
-    def __init__(self, *settings: str) -> None:
+    `binaries` is the directory of its programs, and `log` has the lines that it has logged so far.
+    """
+
+    def __init__(self, *settings: str, binaries: Path = BINARIES) -> None:
+        self.binaries = binaries
+        self.log: list[str] = []
         self.directory = Path(tempfile.mkdtemp(prefix="txstore-postgres-"))
         port = free_ports(1)[0]
         if os.geteuid() == 0:
             os.chown(self.directory, NOBODY.pw_uid, NOBODY.pw_gid)
         self.address = f"host=127.0.0.1 port={port} user=postgres dbname=postgres"
         data = self.directory / "data"
-        initdb = [BINARIES / "initdb", "-D", data, "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-N"]
+        initdb = [binaries / "initdb", "-D", data, "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-N"]
         options = [f"port={port}", "listen_addresses=127.0.0.1", f"unix_socket_directories={self.directory}",
                    "log_min_messages=log", "log_checkpoints=off", *settings]  # fmt: skip
-        self._command = [BINARIES / "postgres", "-D", data, *(part for option in options for part in ("-c", option))]
+        self._command = [binaries / "postgres", "-D", data, *(part for option in options for part in ("-c", option))]
         self._process: subprocess.Popen[str] | None = None
         subprocess.run([*_as_user(), *map(str, initdb)], check=True, stdout=subprocess.DEVNULL, cwd=self.directory)
 
@@ -57,6 +64,14 @@ class PostgresServer:
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=self.directory,
         )  # fmt: skip
         _wait(self._process)
+        # Logical decoding logs enough to fill the pipe, which would stop the server.
+        threading.Thread(target=self._collect_log, args=(self._process,), daemon=True).start()
+
+    def _collect_log(self, process: subprocess.Popen[str]) -> None:
+        assert process.stdout is not None, "the output must be a pipe"
+        with process.stdout as lines:
+            for line in lines:
+                self.log.append(line)
 
     def kill(self) -> None:
         """Sends SIGKILL to the server and all its children."""
@@ -67,20 +82,29 @@ class PostgresServer:
         for child in children:
             with suppress(psutil.NoSuchProcess):
                 child.kill()
-        self._process.communicate()
+        self._process.wait()
+        # A new server refuses to start while a child of the old one is attached to the shared memory.
+        eventually(lambda: all(_has_ended(child) for child in children), "the end of the server's children")
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:
             self._process.send_signal(signal.SIGINT)  # a fast shutdown does not wait for clients
-            self._process.communicate(timeout=TIMEOUT_S)
+            self._process.wait(timeout=TIMEOUT_S)
 
     def end(self) -> None:
         self.stop()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
+def _has_ended(process: psutil.Process) -> bool:
+    try:
+        return bool(process.status() == psutil.STATUS_ZOMBIE)
+    except psutil.NoSuchProcess:
+        return True
+
+
 def _wait(process: subprocess.Popen[str]) -> None:
-    """Waits until the server logs that it is ready. It logs so little afterwards that the pipe needs no reader."""
+    """Waits until the server logs that it is ready."""
     assert process.stdout is not None, "the output must be a pipe"
     output = []
     for line in process.stdout:
@@ -91,9 +115,9 @@ def _wait(process: subprocess.Popen[str]) -> None:
 
 
 @contextmanager
-def server(*settings: str) -> Iterator[str]:
+def server(*settings: str, binaries: Path = BINARIES) -> Iterator[str]:
     """Starts a server and yields its connection string, then stops and deletes it."""
-    started = PostgresServer(*settings)
+    started = PostgresServer(*settings, binaries=binaries)
     try:
         started.start()
         yield started.address
