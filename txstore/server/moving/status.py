@@ -1,0 +1,149 @@
+"""Puts the record of a move into words, for the terminal and for the admin."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from typing import NamedTuple
+
+from monitoring.pages.charts import format_age, format_bytes
+from txstore.server.config.data_dir import MANAGE
+from txstore.server.moving.record import Phase, Progress, State, Summary
+
+PHASES_WITH_SLOT = (Phase.PREPARING, Phase.COPYING, Phase.FOLLOWING, Phase.CUTTING_OVER, Phase.ABANDONING)
+MEANINGS = {
+    Phase.PREPARING: "The application writes to the source, while the slot and the schema are made.",
+    Phase.COPYING: "The application writes to the source, while its rows are copied.",
+    Phase.FOLLOWING: "The application writes to the source, and the store follows it.",
+    Phase.CUTTING_OVER: "The source's writes are being stopped, and the store does not take any yet.",
+    Phase.MOVED: "The application writes to the store, and the source follows it.",
+    Phase.RETURNING: "The store's writes are stopped, and the source does not take any yet.",
+    Phase.RETURNED: "The application writes to the source again, and the store's copy is outdated.",
+    Phase.FINISHING: "The application writes to the store, and the way back is being removed.",
+    Phase.ABANDONING: "The application writes to the source, and the move is being removed.",
+}
+# These are the subcommands that a user may want next, with their purposes.
+_CHOICES = {
+    Phase.FOLLOWING: (("To compare both sides", "verify"), ("To switch to the store", "cutover")),
+    Phase.MOVED: (("To stay in the store", "finish"), ("To return to the source", "back")),
+    Phase.RETURNED: (("To drop the store's copy", "abandon"),),
+}
+
+
+class Fact(NamedTuple):
+    """One line about a move."""
+
+    label: str
+    text: str
+
+
+class SlotSize(NamedTuple):
+    """Says how much of its log the source keeps for the slot, and how much more it would keep, if there is a limit."""
+
+    retained_bytes: int
+    room_bytes: int | None
+
+
+def describe(summary: Summary) -> list[str]:
+    """Returns the lines of `move status` for one move."""
+    phase = summary.state.phase
+    details = facts(summary)
+    if summary.progress.problem:
+        details.append(Fact("Problem", summary.progress.problem))
+    details += next_commands(summary)
+    return [f"{summary.database}: {phase}. {MEANINGS[phase]}", *(f"  {label}: {text}" for label, text in details)]
+
+
+def one_line_progress(state: State, progress: Progress) -> str:
+    """Returns the line that a running mover shows."""
+    parts = []
+    if state.phase == Phase.COPYING:
+        parts.append(_copied(progress))
+    if state.phase == Phase.FOLLOWING:
+        parts.append(f"the store is {_age(progress.lag_s)} behind")
+    if state.phase == Phase.MOVED:
+        parts.append(f"the source is {_age(progress.lag_s)} behind")
+    if state.phase in (Phase.COPYING, Phase.FOLLOWING):
+        parts.append(f"the slot keeps {format_bytes(progress.slot_bytes)}")
+    parts += filter(None, [progress.activity, progress.problem])
+    return f"{state.phase}: {'; '.join(parts)}" if parts else str(state.phase)
+
+
+def facts(summary: Summary) -> list[Fact]:
+    """Returns what matters in the move's phase. It leaves out the problem, which can quote the key of a row."""
+    phase = summary.state.phase
+    progress = summary.progress
+    lines = [Fact("Source", summary.identity.source)]
+    if phase == Phase.RETURNED:
+        return lines
+    lines.append(Fact("Mover", _mover(progress)))
+    if phase == Phase.COPYING:
+        lines.append(Fact("Copied", _copied(progress)))
+    if phase in (Phase.FOLLOWING, Phase.MOVED):
+        lag = _age(lag_s(progress))
+        lines.append(Fact("Lag", lag if progress.is_alive else f"up to {lag}"))
+    if phase in PHASES_WITH_SLOT and progress.reported_at:
+        lines.append(Fact("Slot", _slot(progress)))
+    return lines
+
+
+def next_commands(summary: Summary) -> list[Fact]:
+    """Returns the commands that lead on, with their purposes. There are none while the user only has to wait."""
+    phase = summary.state.phase
+    database = f"--database {shlex.quote(summary.database)}"
+    choices = _CHOICES.get(phase, ())
+    commands = []
+    if not summary.progress.is_alive and phase != Phase.RETURNED:
+        commands.append(Fact("To resume", f"{MANAGE} move start {shlex.quote(summary.identity.source)} {database}"))
+        if phase in (Phase.PREPARING, Phase.COPYING, Phase.FOLLOWING):
+            choices = (("To give up, and drop the slot", "abandon"),)
+    return commands + [Fact(purpose, f"{MANAGE} move {subcommand} {database}") for purpose, subcommand in choices]
+
+
+def silent_s(progress: Progress) -> float:
+    """Returns the age of the last report, or 0 if the mover is alive or has never reported."""
+    if progress.is_alive or not progress.reported_at:
+        return 0.0
+    return max(0.0, time.time() - progress.reported_at)
+
+
+def lag_s(progress: Progress) -> float:
+    """Returns the lag, which goes on growing while no mover runs."""
+    return progress.lag_s + silent_s(progress)
+
+
+def slot_size(progress: Progress) -> SlotSize:
+    """Only a mover asks the source. Without one, this assumes that the source's log grows as it last did."""
+    growth_bytes = round(progress.wal_bytes_per_s * silent_s(progress))
+    room_bytes = progress.slot_room_bytes
+    if room_bytes is not None:
+        room_bytes = max(0, room_bytes - growth_bytes)
+    return SlotSize(progress.slot_bytes + growth_bytes, room_bytes)
+
+
+def _mover(progress: Progress) -> str:
+    if not progress.reported_at:
+        return "has not reported yet"
+    if progress.has_stopped:
+        return f"stopped on {progress.host} {_age(silent_s(progress))} ago"
+    if not progress.is_alive:
+        return f"silent for {_age(silent_s(progress))}, last seen on {progress.host}"
+    return f"runs on {progress.host} ({progress.activity})" if progress.activity else f"runs on {progress.host}"
+
+
+def _copied(progress: Progress) -> str:
+    total_rows = max(progress.total_rows, progress.copied_rows)  # the estimate may be too low
+    tables = f"{progress.copied_tables} of {progress.total_tables} tables"
+    return f"{tables}, {progress.copied_rows:,} of about {total_rows:,} rows"
+
+
+def _slot(progress: Progress) -> str:
+    size = slot_size(progress)
+    retained = f"{'keeps' if progress.is_alive else 'probably keeps'} {format_bytes(size.retained_bytes)} of log"
+    if size.room_bytes is None:
+        return f"{retained}, without a limit"
+    return f"{retained}, with room for {format_bytes(size.room_bytes)} more"
+
+
+def _age(seconds: float) -> str:
+    return format_age(round(seconds * 1000))
