@@ -115,4 +115,7 @@ def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
 def database_info(lookup: Callable[[str], TableDef | None], entry: TableDef) -> DatabaseInfo:
     """Returns what a session must know of its database."""
     detail = database_def(entry)
-    return DatabaseInfo(entry.short_name, detail.namespace, detail.allows_connections, session_defaults(lookup, entry))
+    settings = session_defaults(lookup, entry)
+    return DatabaseInfo(
+        entry.short_name, detail.namespace, detail.allows_connections, settings, detail.access, detail.move
+    )

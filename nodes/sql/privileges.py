@@ -164,6 +164,10 @@ class Roles:
         grants = product(privileges, [table, *columns])
         return WRITE_ALL in self.of(role) or any(self.holds(role, name, entry, database) for name, entry in grants)
 
+    def all_users(self) -> tuple[int, ...]:
+        """Returns the `Revocation.users` that include everybody. The user 0 stands for the cluster's own programs."""
+        return (0, ALL_APPLICATIONS, *[role - FIRST_USER for role in self.by_id if FIRST_USER < role < FIRST_GROUP])
+
     def users_losing(self, old: Privileges, new: Privileges) -> set[int]:
         """Returns the ids in Django of the users who may lose a privilege if `old` becomes `new`, for a `Revocation`.
         It includes ALL_APPLICATIONS if the role of an application may lose one.

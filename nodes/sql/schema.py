@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from txstore.protocol.namespaces import local_name
+from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import NO_GRANTS, Privileges, Role
 from txstore.protocol.versions import VersionScan
 
@@ -264,7 +265,8 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     """Describes a database. The names of its objects begin with its `namespace` (txstore/protocol/namespaces.py).
 
     `settings` has the pairs of name and value from ALTER DATABASE … SET. `renames` counts how often it has been
-    renamed.
+    renamed, or has got a stricter `access`; each time, a marker has made its plans stale. `access` and `move` are as in
+    `DatabaseInfo`. They are not in the entry's script, so no backup has them.
     """
 
     namespace: str = ""
@@ -275,6 +277,8 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     comment: str = ""
     renames: int = 0
     reads_committed: bool = False  # READ COMMITTED is the default of its SQL sessions, as in all databases since 0.5.0
+    access: DatabaseAccess = DatabaseAccess.OPEN
+    move: str = ""
 
 
 class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="materialized view"):

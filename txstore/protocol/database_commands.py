@@ -29,6 +29,10 @@ class DatabaseAction(StrEnum):
     COMMENT = "comment"
 
 
+# Only the mover may give CREATE or ALTER DATABASE these options (txstore/server/moving/access.py).
+ACCESS_OPTION = "txstore_access"
+MOVE_OPTION = "txstore_move"
+
 _HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
 # In SET and SHOW, these phrases stand for the names of settings.
 SETTING_ALIASES = {

@@ -121,6 +121,7 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     role_id: int = ADMIN  # the node sets this to the id of current_user, and the next one to that of session_user
     session_role_id: int = ADMIN
     is_definer: bool = False  # the node keeps `role_id`, which owns a SECURITY DEFINER function or a refilled view
+    is_mover: bool = False  # it is exempt from its database's `DatabaseAccess`; that needs the cluster secret
 
 
 DEFAULT_CONTEXT = StatementContext()
@@ -418,13 +419,26 @@ class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
         return namespaces.local_name(self.name)
 
 
+class DatabaseAccess(StrEnum):
+    """Says what users may change in a database that is being moved (nodes/sql/access.py). The values are stored."""
+
+    OPEN = "open"
+    KEEPS_SCHEMA = "keeps schema"  # the source follows its rows, and could not follow a schema change
+    CLOSED = "closed"  # the source takes the writes
+
+
 class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):
-    """Describes a database. `settings` are the defaults of its SQL sessions. namespaces.py explains the `namespace`."""
+    """Describes a database. `settings` are the defaults of its SQL sessions. namespaces.py explains the `namespace`.
+
+    Until its `access` is OPEN, `move` is the name of the move that has created it.
+    """
 
     name: str = DEFAULT_DATABASE
     namespace: str = ""
     allows_connections: bool = True
     settings: dict[str, str] = {}
+    access: DatabaseAccess = DatabaseAccess.OPEN
+    move: str = ""
 
 
 class ShardInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -119,6 +119,8 @@ class Authorizer:
 
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, AccessLevel]:
         """Returns the context with the ids of its current role and its login role, and the former's access level."""
+        if context.is_mover and user:
+            raise denied("to act as the mover of a database")
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
         # A replayed statement of a SECURITY DEFINER function runs as the function's owner, whose id a worker has filled

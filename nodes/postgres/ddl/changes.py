@@ -46,6 +46,7 @@ from nodes.postgres.planning.creation import (
 from nodes.postgres.session.context import enter, enter_sql, leave, set_role_sql
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
+from nodes.sql.access import check_schema_change
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import DEFAULT_LOCALE
@@ -117,6 +118,12 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return grants.plan_for_databases(database, self.request)
         if any(map(database_commands.is_database_command, self.request.statements)):
             return _plan_database(database, self.request)
+        plan = self._plan_objects(database)
+        _check_access(database.entries, self.request, plan)
+        return plan
+
+    def _plan_objects(self, database: EmbeddedDatabase) -> DdlPlan:
+        """Plans a change of objects within the request's database."""
         identifiers = identifiers_of(self.request)
         refuse_other_sessions(database.entries.mentioned(identifiers), self.request.context)
         identifiers |= grants.unnamed_objects(self.request.statements, database.entries)
@@ -301,6 +308,15 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
         if isinstance(entry.detail, DatabaseDef) and entry.detail.locale not in (Locale(), DEFAULT_LOCALE):
             check_locale(entry.detail.locale)
     return plan
+
+
+def _check_access(entries: Catalog, request: DdlRequest, plan: DdlPlan) -> None:
+    """Raises BadRequest if a move of the database forbids the change."""
+    change = plan.planned.change
+    # `changed` lacks the schema `public`. It has the final names of the staged entries.
+    names = plan.changed + [entry.name for entry in change.put if entry.kind == EntryKind.SCHEMA]
+    dropped = [entries.by_id[id] for id in change.dropped]
+    check_schema_change(entries.database, request.context, request.statements, names, dropped)
 
 
 def _creation_in(sql: str) -> Creation:

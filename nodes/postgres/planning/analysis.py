@@ -39,6 +39,7 @@ from nodes.postgres.planning.creation import context_of_block, read_creation, re
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
+from nodes.sql.access import write_refusal
 from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.database_prefixes import without_database
@@ -102,10 +103,15 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     sql, style, in_pages, database.times, database.context = key
     try:
         if style == ParameterStyle.SAVED_ROWS:
-            return _plan_restore(database, sql)
-        plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
-        numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
-        plan.generic_text = generic_text(numbered)
+            plan = _plan_restore(database, sql)
+        else:
+            plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+            numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
+            plan.generic_text = generic_text(numbered)
+        if plan.denial is None and (
+            refusal := write_refusal(database.entries.database, database.context, plan.changed)
+        ):
+            plan.denial = refusal.info
         return plan
     finally:
         database.times = DEFAULT_TIMES

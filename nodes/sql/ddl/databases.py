@@ -20,6 +20,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from nodes.sql.access import access_for
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.databases import (
     DEFAULT_LOCALE,
@@ -29,14 +30,23 @@ from nodes.sql.databases import (
     find_database,
     require_database,
 )
-from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, lock_namespace, planned_change
+from nodes.sql.ddl.planner import (
+    BATCH_ENTRIES,
+    MAX_CHANGE_BYTES,
+    DdlPlan,
+    DdlRequest,
+    lock_namespace,
+    planned_change,
+    preempt_all,
+)
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
 from nodes.sql.schema import SHARED_KINDS, DatabaseDef, EntryKind, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
-from txstore.protocol.database_commands import DatabaseAction, DatabaseCommand
+from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION, DatabaseAction, DatabaseCommand
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, local_name, marker_name, namespace_of, new_namespace
+from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import ADMIN, Privileges
 
 MAX_DATABASES = 1_000  # every embedded database lists them all
@@ -46,6 +56,7 @@ _FIXED = {  # patterns for the only values that these options may have; "" refus
     "connection_limit": "-1", "tablespace": "pg_default", "encoding": "utf[-_]?8|unicode|6",
     "strategy": "wal_log|file_copy", "oid": "", "collation_version": "",
 }  # fmt: skip
+_WIDENING = (DatabaseAccess.CLOSED, DatabaseAccess.KEEPS_SCHEMA, DatabaseAccess.OPEN)  # each allows more than the last
 _BOOLEANS = {"true": True, "on": True, "1": True, "false": False, "off": False, "0": False}
 
 
@@ -79,8 +90,12 @@ class DatabasePlanner:
         if "owner" in command.options:
             self._require_createdb("change owner of")
             old = replace(old, privileges=with_owner(old.privileges, self._new_owner()))
+        if command.action in (DatabaseAction.DROP, DatabaseAction.RENAME):
+            self._refuse_restricted(old)
         if command.action == DatabaseAction.DROP:
             return self._drop(old)
+        if ACCESS_OPTION in command.options and self._request.context.is_mover:
+            return self._set_access(old, _access(command.options))
         if "unicode" in command.options and self._request.is_restore:
             return self._set_locale(old, DEFAULT_LOCALE if _boolean(command.options, "unicode", False) else Locale())
         if command.action == DatabaseAction.RENAME:
@@ -150,6 +165,36 @@ class DatabasePlanner:
         lock_namespace(plan.planned, detail.namespace)
         return plan
 
+    def _refuse_restricted(self, database: TableDef) -> None:
+        if access_for(database, self._request.context) != DatabaseAccess.OPEN:
+            message = f'the database "{database.short_name}" is being moved, so it cannot be dropped or renamed'
+            advice = "End the move with `txstore move abandon` or `txstore move finish`"
+            raise BadRequest(f"{message}; nothing was changed. {advice}", sqlstate="55006")
+
+    def _set_access(self, old: TableDef, access: DatabaseAccess) -> DdlPlan:
+        """Plans to change what users may do in a database (nodes/sql/access.py).
+
+        No transaction that was planned under a wider access may commit after this change. The change locks all objects
+        of the database, so those that have begun to use one end before it. Its marker makes the plans of all others
+        stale, as after a rename. A node draws from a sequence outside of the statement's transaction, and then checks
+        only the sequence's version. So each sequence gets a new one.
+        """
+        if old.short_name in BUILT_IN:
+            raise NotSupported(f"a move into the built-in database {old.short_name}: choose another name")
+        before = database_def(old)
+        after = replace(before, access=access, move="" if access == DatabaseAccess.OPEN else before.move)
+        if _WIDENING.index(access) >= _WIDENING.index(before.access):
+            return self._change([database_entry(old.short_name, after, old)])
+        objects = _contents(self._entries, before.namespace)
+        entry = database_entry(old.short_name, replace(after, renames=before.renames + 1), old)
+        sequences = [obj for obj in objects if obj.kind == EntryKind.SEQUENCE]
+        plan = self._change([entry, _lasting_marker(old), *sequences])
+        preempt_all(plan.planned, objects, self._roles)
+        # Only an open database can get objects that belong to none of the locked ones.
+        if before.access == DatabaseAccess.OPEN:
+            lock_namespace(plan.planned, before.namespace)
+        return plan
+
     def _drop(self, old: TableDef) -> DdlPlan:
         if database_def(old).is_template:
             raise BadRequest("cannot drop a template database", sqlstate="42809")
@@ -168,9 +213,7 @@ class DatabasePlanner:
             raise NotSupported(f"renaming the built-in database {old.short_name}: use it as a TEMPLATE")
         detail = replace(database_def(old), renames=database_def(old).renames + 1)
         # The new marker makes the plans stale that were made under the old name (`Catalog.absent_names`).
-        return self._change(
-            [database_entry(name, detail, old), replace(_marker(old, ""), id=0, privileges=Privileges())]
-        )
+        return self._change([database_entry(name, detail, old), _lasting_marker(old)])
 
     def _refuse_existing(self, name: str) -> None:
         if self._find(name) is not None:
@@ -195,7 +238,11 @@ class DatabasePlanner:
             )
         namespace = new_namespace(name, self._request.last_used(entries) + 1)
         detail = DatabaseDef(namespace, _locale(template, options), reads_committed=True)
-        new = database_entry(name, _with_options(detail, options, {"template", *_ALTERABLE, *_LOCALE, *_FIXED}))
+        known = {"template", *_ALTERABLE, *_LOCALE, *_FIXED}
+        if self._request.context.is_mover:
+            known |= {ACCESS_OPTION, MOVE_OPTION}
+            detail = replace(detail, access=_access(options), move=options.get(MOVE_OPTION, ""))
+        new = database_entry(name, _with_options(detail, options, known))
         new = replace(new, privileges=Privileges(self._new_owner(), defaults=template.privileges.defaults))
         self._refuse_existing(name)
         if len(all_databases(entries.by_name.values())) >= MAX_DATABASES:
@@ -248,6 +295,11 @@ def _marker(database: TableDef, job_id: str) -> TableDef:
     return replace(database, name=name, short_name=name, script="", job_id=job_id)
 
 
+def _lasting_marker(database: TableDef) -> TableDef:
+    """Returns the new entry that makes the plans stale which were made for this version of the database."""
+    return replace(_marker(database, ""), id=0, privileges=Privileges())
+
+
 def _contents(entries: Catalog, namespace: str) -> list[TableDef]:
     """Returns the entries that a copy of this database gets, ordered by id.
 
@@ -286,6 +338,13 @@ def _with_options(old: DatabaseDef, options: dict[str, str], known: set[str]) ->
         is_template=_boolean(options, "is_template", old.is_template),
         allows_connections=_boolean(options, "allow_connections", old.allows_connections),
     )
+
+
+def _access(options: dict[str, str]) -> DatabaseAccess:
+    value = options.get(ACCESS_OPTION, DatabaseAccess.OPEN)
+    if value not in _WIDENING:
+        raise BadRequest(f"unrecognized access: {value[:80]}", sqlstate="22023")
+    return DatabaseAccess(value)
 
 
 def _boolean(options: dict[str, str], option: str, default: bool) -> bool:

@@ -226,6 +226,13 @@ def lock_namespace(planned: PlannedChange, namespace: str) -> None:
         planned.fragment.locks += [Lock(CATALOG_TABLE, b"", LockMode.IX), _namespace_lock(namespace, LockMode.X)]
 
 
+def preempt_all(planned: PlannedChange, entries: Sequence[TableDef], roles: Roles) -> None:
+    """Makes a change lock these further entries, and abort the transactions that keep it waiting, as a REVOKE does."""
+    assert planned.fragment is not None, "the change has an entry"
+    planned.fragment.locks += [Lock(entry.id, b"", LockMode.X) for entry in entries]
+    planned.fragment.revocation = Revocation(tuple([entry.id for entry in entries]), roles.all_users())
+
+
 def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:
     """Returns what `s0` runs if its catalog has this version. The change replaces or drops the `existing` entries."""
     first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=version)

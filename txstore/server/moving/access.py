@@ -1,0 +1,61 @@
+"""Limits what users may change in a database while it is being moved. The nodes enforce that (nodes/sql/access.py).
+
+The access is part of the database's entry in the catalog, together with the name of the move that has created the
+database. Only a *mover's statement* can change it, and such a statement may also do all that the access refuses.
+
+The statements about databases are schema changes. So to commit one together with rows, send each in a call of its own
+within an interactive transaction.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from psycopg.sql import Identifier, Literal
+
+from txstore.client import Cluster
+from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION
+from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Params, Statement, StatementContext
+from txstore.protocol.requests import DatabaseAccess as Access
+
+__all__ = ["Access", "access_change", "closed_creation", "find_database", "mover_statement", "read_access"]
+
+
+def mover_statement(database: str, sql: str, params: Params | tuple[Any, ...] = (), **context: Any) -> Statement:
+    """Returns a statement that runs in the database whatever its access is. `context` has fields of StatementContext.
+
+    The nodes refuse it unless the client has the cluster secret, and acts for no user.
+    """
+    values = list(params) if isinstance(params, tuple) else params
+    return Statement(sql, values, context=StatementContext(database=database, is_mover=True, **context))
+
+
+def closed_creation(database: str, move: str, options: str = "") -> Statement:
+    """Returns a CREATE DATABASE whose database is CLOSED from its first moment, and has the name of its `move`.
+
+    `options` are further options of that statement, as SQL. It must be alone in its transaction.
+    """
+    restriction = f"{ACCESS_OPTION} '{Access.CLOSED}' {MOVE_OPTION} {Literal(move).as_string()}"
+    return mover_statement(
+        DEFAULT_DATABASE, f"CREATE DATABASE {Identifier(database).as_string()} {restriction} {options}"
+    )
+
+
+def access_change(database: str, access: Access) -> Statement:
+    """Returns the statement that gives the database this access. With OPEN, it also forgets the name of its move.
+
+    A stricter access aborts the open transactions that have locks in the database, unless they end within a moment.
+    """
+    sql = f"ALTER DATABASE {Identifier(database).as_string()} {ACCESS_OPTION} '{access}'"
+    return mover_statement(DEFAULT_DATABASE, sql)
+
+
+def find_database(cluster: Cluster, database: str) -> DatabaseInfo | None:
+    """Returns the database with its current `access` and `move`, or None if it does not exist. Raises a StoreError."""
+    return next(iter(cluster.databases(database)), None)
+
+
+def read_access(cluster: Cluster, database: str) -> Access | None:
+    """Returns None if the database does not exist. Raises a StoreError."""
+    info = find_database(cluster, database)
+    return None if info is None else info.access
