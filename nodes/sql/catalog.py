@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from itertools import product
 
-from nodes.sql.databases import database_def, require_database
+from nodes.sql.databases import database_def, next_markers, require_database
 from nodes.sql.schema import IMPLICIT_KINDS, ROUTINES, SHARED_KINDS, SUFFIXED_KINDS, EntryKind, ForeignKeyDef, TableDef
-from txstore.protocol.namespaces import BUILT_IN, marker_name, namespace_of, overload_marker_name
+from txstore.protocol.namespaces import namespace_of, overload_marker_name
 from txstore.protocol.requests import DEFAULT_CONTEXT
 
 
@@ -140,14 +140,12 @@ class Catalog:
         """Returns the names under which a new entry could give a statement with these identifiers another meaning. Its
         plan is stale once one of them exists.
 
-        They are the marker that a rename or a drop of the database adds, and the names that would come earlier on the
+        They are the database's next marker, and the names that would come earlier on the
         search path. With the path `a, public` and a statement on `public.t`, that is `a.t`, or the schema `a` if it
         does not exist.
         """
         detail = database_def(self.database)
-        absent = set[str]()
-        if self.database.short_name not in BUILT_IN:
-            absent.add(marker_name(detail.namespace, detail.renames))
+        absent = set(next_markers(self.database))
         path = [schema for schema in self.search_path if schema != "pg_catalog"]
         # Nothing in the last schema of the path can hide another entry.
         for entry, schema in product(self.mentioned(identifiers), path[:-1]):

@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from nodes.sql.schema import BIGINT, ColumnDef, DatabaseDef, EntryKind, Locale, TableDef, literal, quote
 from txstore.errors import BadRequest
 from txstore.protocol.database_commands import schemas_in, set_locale_sql
-from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, marker_name
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
 
 DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
@@ -93,6 +93,15 @@ def require_database(lookup: Callable[[str], TableDef | None], name: str, namesp
         hint = {"hint": "It was dropped or renamed after this session began. Connect again."} if namespace else {}
         raise BadRequest(f'database "{name[:80]}" does not exist', sqlstate="3D000", detail=hint)
     return entry
+
+
+def next_markers(database: TableDef) -> tuple[str, ...]:
+    """Returns the name of the marker that appears if the database is renamed, dropped or given a stricter access.
+
+    A built-in database has none.
+    """
+    detail = database_def(database)
+    return () if database.short_name in BUILT_IN else (marker_name(detail.namespace, detail.renames),)
 
 
 def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) -> dict[str, str]:

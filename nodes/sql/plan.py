@@ -349,6 +349,12 @@ class GatherPlan(msgspec.Struct, array_like=True):
         ]
 
     @property
+    def changed_names(self) -> list[str]:
+        """Returns the names of the tables that it may write, and of the sequences that it may advance or set."""
+        tables = [self.tables[position].table.name for position in self.written]
+        return tables + [sequence.name for sequence, count in self.sequences if count]
+
+    @property
     def skip_locked_scans(self) -> list[Scan]:
         return [scan for scan in self.scans if scan.wait == WaitPolicy.SKIP_LOCKED]
 

@@ -12,7 +12,7 @@ All databases share one catalog. A *namespace* is the prefix of the names of one
 
 A *marker* is an entry whose mere existence makes plans stale. Each plan lists names that must stay absent, and the next
 markers of its database are among them (nodes/sql/catalog.py). So renaming or dropping a database, or overloading a
-built-in function in it, only has to add one entry.
+built-in function in it, only has to add one entry. A database that a move closes gets a marker as for a rename.
 
 *Invariant*: a namespace never serves a second database, and no object's own name has one of these forms.
 """

@@ -38,6 +38,8 @@ from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, Footprint
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
 from nodes.postgres.routines.replay import Replayed
+from nodes.sql.access import write_refusal
+from nodes.sql.databases import require_database
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
@@ -256,6 +258,8 @@ class CodeExecutor(ExternalExecutor):
         if outcome.error is not None and is_overflow(outcome.error) and not self._is_external:
             self._is_external = True
             return True
+        if run.writes and not self._bound.is_explained:
+            self._refuse_closed_database()
         notifies = any(effect.kind == EffectKind.NOTIFY for effect in outcome.effects)
         self._require_writing(run.writes or (notifies and not self._gathered.session))
         if self._end_peeking():
@@ -289,6 +293,16 @@ class CodeExecutor(ExternalExecutor):
         """Raises SelectWrites if the code `writes`, although its statement runs as a read."""
         if writes and self._bound.reads_only and not self._bound.is_explained:
             raise SelectWrites(self._gathered.random_seed)
+
+    def _refuse_closed_database(self) -> None:
+        """Raises BadRequest if the code writes to a database that a move has closed (nodes/sql/access.py).
+
+        If this node's catalog does not show that yet, a shard refuses the plan.
+        """
+        context = self._plan.context
+        database = require_database(self._gateway.catalog.table, context.database)
+        if (refusal := write_refusal(database, context, self._plan.changed_names)) is not None:
+            raise refusal
 
     def _end_peeking(self) -> bool:
         """Returns whether SKIP LOCKED needs another run.

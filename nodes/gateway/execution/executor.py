@@ -49,6 +49,7 @@ from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, Sh
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.undoing import UndoExecutor
 from nodes.postgres.routines.replay import Replayed
+from nodes.sql.databases import next_markers, require_database
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
 from nodes.workers.tasks import results_too_large
@@ -220,6 +221,8 @@ class Executor:
                     plan.context = msgspec.structs.replace(plan.context, search_path=path, temp_schema=temp_schema)
                 reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
                 reads.searches = self._searches
+                # The triggers of a temporary table may write to a database that a move has closed meanwhile.
+                reads.absent = next_markers(require_database(self._gateway.catalog.table, plan.context.database))
                 parent = GatherExecutor(
                     self._gateway, reads, 0, BoundStatement(PlanKind.CALL, {}, MergePlan(), (), -1), gathered, 0
                 )

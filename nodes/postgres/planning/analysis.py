@@ -108,10 +108,7 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
             plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
             numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
             plan.generic_text = generic_text(numbered)
-        if plan.denial is None and (
-            refusal := write_refusal(database.entries.database, database.context, plan.changed)
-        ):
-            plan.denial = refusal.info
+        _deny_if_closed(database, plan)
         return plan
     finally:
         database.times = DEFAULT_TIMES
@@ -189,6 +186,18 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
     return plan
+
+
+def _deny_if_closed(database: EmbeddedDatabase, plan: Plan) -> None:
+    """Gives the plan a `denial` if it writes to a database that a move has closed.
+
+    What its code writes shows only when that runs (nodes/gateway/execution/code.py).
+    """
+    if plan.denial is not None or plan.is_explained:
+        return
+    names = plan.changed + ([] if plan.gathered is None else plan.gathered.changed_names)
+    if (refusal := write_refusal(database.entries.database, database.context, names)) is not None:
+        plan.denial = refusal.info
 
 
 def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
