@@ -140,9 +140,8 @@ class Catalog:
         """Returns the names under which a new entry could give a statement with these identifiers another meaning. Its
         plan is stale once one of them exists.
 
-        They are the database's next marker, and the names that would come earlier on the
-        search path. With the path `a, public` and a statement on `public.t`, that is `a.t`, or the schema `a` if it
-        does not exist.
+        They are the database's next marker, and the names that would come earlier on the search path. With the path
+        `a, public` and a statement on `public.t`, that is `a.t`, or the schema `a` if it does not exist.
         """
         detail = database_def(self.database)
         absent = set(next_markers(self.database))

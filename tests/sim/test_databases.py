@@ -27,6 +27,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, as_received
 from txstore.errors import StoreError
 from txstore.protocol.requests import DEFAULT_CONTEXT, StatementContext
+from txstore.server.moving.access import Access, access_change
 
 TENANT = StatementContext(search_path=("tenant", "public"))
 SHOP = StatementContext(database="shop")
@@ -121,6 +122,27 @@ def test_nothing_is_written_to_a_database_under_its_former_name(simulation: Simu
     assert run(simulation, TABLE, replace(SHOP, namespace=entry.detail.namespace)) == "3D000"
     run(simulation, "DROP DATABASE IF EXISTS old")
     until(simulation, lambda: leftovers(simulation) == ["@/shop"])
+
+
+def test_the_shards_refuse_the_plans_from_before_a_database_was_closed(simulation: Simulation) -> None:
+    writes = [
+        "INSERT INTO t VALUES (2, 'b', nextval('s')) ON CONFLICT DO NOTHING",
+        "INSERT INTO plain VALUES (1)",
+        "UPDATE t SET v = v || '!' WHERE id = 1",
+        "UPDATE t SET u = u - 1",
+        "DELETE FROM plain",
+        "SELECT nextval('s')",
+        "SELECT setval('s', 1)",
+    ]
+    contents = "SELECT t::text, (SELECT count(*) FROM plain), (SELECT last_value FROM s) FROM t ORDER BY id"
+    run(simulation, "CREATE DATABASE shop")
+    for sql in (TABLE, "CREATE TABLE plain (a int)", "CREATE SEQUENCE s", "INSERT INTO t VALUES (1, 'a', -9)", *writes):
+        assert isinstance(run(simulation, sql, SHOP), list)
+    before = run(simulation, contents, SHOP)
+    change = access_change("shop", Access.CLOSED)
+    assert run(simulation, change.sql, change.context) == []
+    assert [run_outdated(simulation, sql, SHOP) for sql in writes] == ["25006"] * len(writes)
+    assert run_outdated(simulation, contents, SHOP) == before
 
 
 @pytest.mark.long

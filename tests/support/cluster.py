@@ -36,9 +36,11 @@ from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.namespaces import BUILT_IN
+from txstore.protocol.requests import DEFAULT_DATABASE, Request
 from txstore.protocol.roles import SET_ROLES, system_statement
 from txstore.server.config.authority import Subject
 from txstore.server.config.data_dir import DataDir, Topology
+from txstore.server.moving.access import mover_statement
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
@@ -452,7 +454,8 @@ def begin_in(client: Cluster, commit_group: str, timeout: float = REQUEST_S) -> 
 def drop_everything(client: Cluster) -> None:
     """Drops all tables, views, types, sequences, schemas and databases."""
     for name in [each.name for each in client.databases() if each.name not in BUILT_IN]:
-        client.execute(f'DROP DATABASE "{name}"')
+        # A move may have left the database restricted.
+        client.submit(Request([mover_statement(DEFAULT_DATABASE, f'DROP DATABASE "{name}"')], round(REQUEST_S * 1000)))
     if drops := [(sql, []) for (sql,) in client.execute(_DROP_STATEMENTS).rows]:
         client.execute_many(drops)
 

@@ -36,9 +36,8 @@ def closed_creation(database: str, move: str, options: str = "") -> Statement:
     `options` are further options of that statement, as SQL. It must be alone in its transaction.
     """
     restriction = f"{ACCESS_OPTION} '{Access.CLOSED}' {MOVE_OPTION} {Literal(move).as_string()}"
-    return mover_statement(
-        DEFAULT_DATABASE, f"CREATE DATABASE {Identifier(database).as_string()} {restriction} {options}"
-    )
+    sql = f"CREATE DATABASE {Identifier(database).as_string()} {restriction} {options}"
+    return mover_statement(DEFAULT_DATABASE, sql)
 
 
 def access_change(database: str, access: Access) -> Statement:
