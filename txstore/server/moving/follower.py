@@ -16,7 +16,7 @@ from txstore.client import Transaction
 from txstore.protocol.requests import MAX_TIMEOUT_MS
 from txstore.server.moving import writing
 from txstore.server.moving.changes import Change, Truncate
-from txstore.server.moving.record import Plan, Record, State
+from txstore.server.moving.record import Plan, Record
 from txstore.server.moving.source import schema_watch
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.stream import Begin, ChangeStream, Commit, Reached
@@ -47,21 +47,20 @@ class _Chunk:
 
 
 class Follower:
-    """Follows a stream from the position of the `state`, which it replaces with each commit.
+    """Follows a stream from the position in the record's state, which it advances with each commit.
 
     After an error it must not be used again. `current_at` is the time, on this host's clock, up to which the store is
     known to have the source's commits.
     """
 
-    def __init__(self, record: Record, control: Connection, stream: ChangeStream, plan: Plan, state: State) -> None:
-        self.state = state
+    def __init__(self, record: Record, control: Connection, stream: ChangeStream, plan: Plan) -> None:
         self.current_at = time.time()
         self._record = record
         self._control = control
         self._stream = stream
         self._plan = plan
         self._clock_offset_s = _clock_offset_s(control)
-        self._read_lsn = state.lsn  # all commits below this have been read
+        self._read_lsn = record.state.lsn  # all commits below this have been read
         self._begin: Begin | None = None  # that of the source's transaction which is being read
         self._saved_at = 0.0
 
@@ -80,9 +79,9 @@ class Follower:
                 self._write(txn, self._read_chunk(until_lsn, 0.0))
             # Decoding shows no DDL, so only this check keeps rows from being applied under an outdated schema.
             schema_watch.check_schema(self._control, self._plan.fingerprints)
-            state = replace(self.state, lsn=self._read_lsn)
+            state = replace(self._record.state, lsn=self._read_lsn)
             txn.submit([self._record.guard(), self._record.saving(state)])
-        self.state = state
+        self._record.state = state
         self._saved_at = time.monotonic()
         self._stream.acknowledge(state.lsn)
 
@@ -125,7 +124,7 @@ class Follower:
     def _is_new(self, table_oid: int) -> bool:
         """Returns False if the table was copied from a snapshot that already has the transaction."""
         assert self._begin is not None, "a change belongs to a transaction"
-        return self._begin.commit_lsn >= self.state.copied_at.get(table_oid, 0)
+        return self._begin.commit_lsn >= self._record.state.copied_at.get(table_oid, 0)
 
 
 def _clock_offset_s(control: Connection) -> float:

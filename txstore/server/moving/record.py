@@ -22,13 +22,14 @@ from txstore.protocol.requests import Request, Statement
 from txstore.server.moving.changes import Table
 
 TIMEOUT_S = 30.0
-SILENT_AFTER_S = 10.0  # a mover reports every second
+SILENT_AFTER_S = 6.0  # a mover reports every second
 
 # No backup has a table whose name begins like this one's. A restored record would not fit the source's slot.
 _CREATE = """CREATE TABLE IF NOT EXISTS txstore_system_host_moves
     (database TEXT, part TEXT, value TEXT NOT NULL, PRIMARY KEY (database, part))"""
 _ADD = "INSERT INTO txstore_system_host_moves VALUES ($1, $2, $3)"
 _UPDATE = "UPDATE txstore_system_host_moves SET value = $3 WHERE database = $1 AND part = $2"
+_AMEND = f"{_UPDATE} AND strpos(value, $4) > 0"
 _READ = "SELECT value FROM txstore_system_host_moves WHERE database = $1 AND part = $2"
 _EXPECT = f"{_READ} AND value = $3 FOR SHARE"
 _DELETE = "DELETE FROM txstore_system_host_moves WHERE database = $1"
@@ -44,6 +45,7 @@ class Phase(StrEnum):
     CUTTING_OVER = "cutting over"
     MOVED = "moved"  # the store takes the writes, and the source follows it
     RETURNING = "returning"
+    REOPENING = "reopening"  # the source has all commits, and its fence is being lifted
     RETURNED = "returned"  # the source takes the writes again, and the store's copy is outdated
     FINISHING = "finishing"
     ABANDONING = "abandoning"
@@ -83,13 +85,12 @@ class State(msgspec.Struct):
     """The part that changes together with the rows.
 
     The store has all transactions of the source that have committed below `lsn`. During the copy, `copied_at` has the
-    LSN of each complete table's snapshot, by the table's oid. `way_back_ts` is the timestamp of the cutover.
+    LSN of each complete table's snapshot, by the table's oid.
     """
 
     phase: Phase = Phase.PREPARING
     lsn: int = 0
     copied_at: dict[int, int] = {}
-    way_back_ts: int = 0
 
 
 class Progress(msgspec.Struct):
@@ -175,12 +176,14 @@ def _query(cluster: Cluster, sql: str, params: list[str], timeout: float) -> lis
 class Record:
     """The record of the move into one `database`. The client must be in the default database.
 
-    Its methods raise a StoreError. That is ExpectationFailed if the record is gone, or if another mover has taken over.
+    A mover keeps `state` equal to the stored one, from `take_over` until an error.
+    The methods raise a StoreError. That is ExpectationFailed if the record is gone, or if another mover has taken over.
     """
 
     def __init__(self, cluster: Cluster, database: str) -> None:
         self.cluster = cluster
         self.database = database
+        self.state = State()
         self._token = Token()
 
     def create(self, identity: Identity) -> None:
@@ -199,6 +202,15 @@ class Record:
         """Makes this the record of the present mover, and so ends the writes of all earlier ones."""
         self._token = Token(uuid4().hex)
         self._submit([self.saving(self._token)])
+        self.state = self.read(State) or self.state  # without a record, the next guard fails
+
+    def advance(self, state: State, *statements: Statement) -> None:
+        """Saves the state in one transaction with the statements, which may change the schema."""
+        with self.cluster.transaction(timeout=TIMEOUT_S) as txn:
+            for statement in statements:
+                txn.submit([statement])
+            txn.submit([self.guard(), self.saving(state)])
+        self.state = state
 
     def guard(self) -> Statement:
         """Returns the statement that each transaction of a mover must have."""
@@ -209,15 +221,15 @@ class Record:
 
     def save(self, part: Part) -> None:
         """Saves a part for the mover."""
-        self.commit(self.saving(part))
-
-    def commit(self, *statements: Statement) -> None:
-        """Runs the statements as one transaction of the mover."""
-        self._submit([self.guard(), *statements])
+        self._submit([self.guard(), self.saving(part)])
 
     def post(self, part: Order | Progress) -> None:
         """Saves one of the parts that need no token."""
         self._submit([self.saving(part)])
+
+    def amend(self, order: Order) -> None:
+        """Saves a new expiry of the order, unless another order has replaced it."""
+        self._submit([Statement(_AMEND, [*self._params(order), order.id])])
 
     def open_order(self) -> Order | None:
         """Returns the order for which a command is waiting, if there is one."""
@@ -227,8 +239,8 @@ class Record:
         answer = self.read(Answer)
         return None if answer is None or answer.id == order.id else order
 
-    def deletion(self) -> Statement:
-        return Statement(_DELETE, [self.database])
+    def delete(self) -> None:
+        self._submit([self.guard(), Statement(_DELETE, [self.database])])
 
     def _params(self, part: msgspec.Struct) -> list[str]:
         return [self.database, type(part).__name__, msgspec.json.encode(part).decode()]

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 
 from txstore.errors import StoreError
 from txstore.server.moving.errors import MoveError
-from txstore.server.moving.record import Action, Order, Progress, Record
+from txstore.server.moving.record import Order, Progress, Record
 from txstore.server.moving.source import slots
 from txstore.server.moving.source.address import Connection, Source
 
@@ -31,11 +31,13 @@ class Reporter:
         self.progress.problem = ""
         self.order: Order | None = None
         self.is_active = False  # a mover that waits for another one must not overwrite its reports
-        self.current_at: Callable[[], float] = time.time
+        last_current_at = (self.progress.reported_at or time.time()) - self.progress.lag_s
+        self.current_at: Callable[[], float] = lambda: last_current_at
         self._record = record
         self._source = source
         self._slot = slot
         self._show = show
+        self._order_lock = threading.Lock()
         self._connection: Connection | None = None
         self._last_sample: tuple[float, int] | None = None  # a monotonic time, and the source's LSN then
 
@@ -59,9 +61,11 @@ class Reporter:
             has_ended.set()
             thread.join(5 * INTERVAL_S)  # a store that is down must not hold up Ctrl-C
 
-    def is_ordered(self, action: Action) -> bool:
-        order = self.order
-        return order is not None and order.action == action
+    def refresh_order(self) -> None:
+        """Raises a StoreError."""
+        # Without the lock, a slow read could bring back an order that the mover has answered meanwhile.
+        with self._order_lock:
+            self.order = self._record.open_order()
 
     def _report(self) -> None:
         if not self.is_active:
@@ -72,7 +76,7 @@ class Reporter:
         self._show(self.progress)
         with suppress(StoreError):  # the mover meets the same fault, and reports it
             self._record.post(self.progress)
-            self.order = self._record.open_order()
+            self.refresh_order()
 
     def _look_at_slot(self) -> None:
         try:

@@ -18,6 +18,7 @@ MEANINGS = {
     Phase.CUTTING_OVER: "The source's writes are being stopped, and the store does not take any yet.",
     Phase.MOVED: "The application writes to the store, and the source follows it.",
     Phase.RETURNING: "The store's writes are stopped, and the source does not take any yet.",
+    Phase.REOPENING: "The source has all commits of the store, and is being opened for writes.",
     Phase.RETURNED: "The application writes to the source again, and the store's copy is outdated.",
     Phase.FINISHING: "The application writes to the store, and the way back is being removed.",
     Phase.ABANDONING: "The application writes to the source, and the move is being removed.",

@@ -1,0 +1,257 @@
+"""`manage.py move SUBCOMMAND` moves a database in from a running PostgreSQL (docs/how-to/moving.md)."""
+
+from __future__ import annotations
+
+import getpass
+import shlex
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError, CommandParser
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from txstore.client import Cluster
+from txstore.errors import BadRequest, StoreError
+from txstore.server import store
+from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
+from txstore.server.backups.terminal import one_line
+from txstore.server.config.data_dir import MANAGE
+from txstore.server.management import bulk
+from txstore.server.models import Via
+from txstore.server.moving import check, orders, status
+from txstore.server.moving.errors import MoveError
+from txstore.server.moving.mover import Mover, Terminal, refusal
+from txstore.server.moving.record import Action, Answer, Identity, Progress, Record, State, Summary, summaries
+from txstore.server.moving.source import catalog, publication
+from txstore.server.moving.source.address import Source
+from txstore.server.operations import audit
+
+UNCHANGED = "Nothing was changed."
+LOG_EVERY_S = 10.0  # without a terminal, the progress is printed this often
+MAX_LISTED_TABLES = 20
+SOURCE_HELP = "such as postgresql://USER@HOST/DATABASE; give the password in PGPASSWORD or ~/.pgpass"
+
+HELP_TEXTS = {
+    Action.VERIFY: "Compare every table on both sides, while writes go on.",
+    Action.CUTOVER: "Stop the writes at the source, and open the store for them.",
+    Action.BACK: "Stop the writes in the store, and give them back to the source.",
+    Action.FINISH: "Stay in the store, and give up the way back.",
+    Action.ABANDON: "Stay at the source, and drop the store's copy.",
+}
+QUESTIONS = {
+    Action.CUTOVER: "This adds a trigger to each table of the source, which refuses all writes from then on.\n"
+    "The application must then connect to the store. Cut over?",
+    Action.BACK: "This stops the writes to {database} in the store, and opens the source again.\n"
+    "The application must then connect to the source. Go back?",
+    Action.FINISH: "The source will get no more changes, so there will be no way back. Finish?",
+    Action.ABANDON: "This drops the database {database} in the store, and removes the move from the source. Abandon?",
+}
+
+
+class Command(BaseCommand):
+    """Checks, runs and steers a move."""
+
+    help = "Move a database in from a running PostgreSQL, with a way back."
+    requires_system_checks: list[str] = []
+
+    def add_arguments(self, parser: CommandParser) -> None:
+        parsers = parser.add_subparsers(required=True, metavar="SUBCOMMAND")
+
+        def add(name: str, method: Callable[..., None], text: str, asks: bool) -> CommandParser:
+            subparser = parsers.add_parser(name, help=text, description=text)
+            subparser.set_defaults(subcommand=method)
+            subparser.add_argument("--database", default="", help="its name in the store (default: the source's)")
+            if asks:
+                subparser.add_argument("--yes", action="store_true", help="do not ask")
+            return subparser
+
+        checking = add("check", self._check, "List the obstacles to a move, and change nothing at the source.", False)
+        checking.add_argument("address", metavar="SOURCE", help=SOURCE_HELP)
+        starting = add("start", self._start, "Copy and follow until the move ends. Run it again to resume.", True)
+        starting.add_argument("address", metavar="SOURCE", help=SOURCE_HELP)
+        starting.add_argument(
+            "--jobs", type=bulk.positive, default=DEFAULT_CONCURRENCY, help="tables at once (default: %(default)s)"
+        )
+        add("status", self._status, "Show the phase, the progress and the lag of each move.", False)
+        for action, text in HELP_TEXTS.items():
+            ordering = add(action, self._order, text, action in QUESTIONS)
+            ordering.set_defaults(action=action, without_source=False)
+            if action in (Action.FINISH, Action.ABANDON):
+                ordering.add_argument("--without-source", action="store_true", help="if the source is gone for good")
+
+    def handle(self, *, subcommand: Callable[..., None], **arguments: Any) -> None:
+        try:
+            with store.operator_client() as cluster:
+                subcommand(cluster, **arguments)
+        except (MoveError, StoreError) as error:
+            # The error may have the name of a user's table, or a value.
+            message = one_line(str(error)).removesuffix(".")
+            raise CommandError(f"{message[:1].upper()}{message[1:]}.") from None
+        except KeyboardInterrupt:
+            message = f"Stopped. `{MANAGE} move status` shows where the move stands."
+            raise CommandError(message, returncode=bulk.INTERRUPTED) from None
+
+    def _check(self, cluster: Cluster, *, address: str, database: str, **_: Any) -> None:
+        source = Source(address)
+        with self._live_line() as show:
+            report = check.check(cluster, source, database or _database_of(source), show)
+        self._print(report.lines())
+        if report.obstacles:
+            raise SystemExit(1)
+
+    def _start(self, cluster: Cluster, *, address: str, database: str, yes: bool, jobs: int, **_: Any) -> None:
+        source = Source(address)
+        moves = [move for move in summaries(cluster) if move.identity.source == source.address]
+        database = database or (moves[0].database if moves else _database_of(source))
+        record = Record(cluster, database)
+        identity = record.read(Identity) or self._create(record, source, yes)
+        if identity.source != source.address:
+            raise MoveError(f"the database {database} is being moved from another address: {identity.source}")
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so the mover reports that it has stopped
+        with self._terminal() as terminal:
+            Mover(record, source, identity, terminal, jobs).run()
+        self._print([f"The move of {database} has ended."])
+
+    def _create(self, record: Record, source: Source, yes: bool) -> Identity:
+        with closing(source.connect()) as connection:
+            if obstacles := check.quick_obstacles(record.cluster, connection, record.database):
+                self._print([str(obstacle) for obstacle in obstacles])
+                raise MoveError(f"the move cannot start. {UNCHANGED} `{MANAGE} move check` lists all obstacles")
+            tables = [one_line(str(table)) for table in catalog.tables_without_identity(connection)]
+        identity = Identity(publication.new_name(), source.address)
+        lines = [f"This adds a publication, a replication slot and a schema named {identity.name} to the source."]
+        if tables:
+            listed = ", ".join(tables[:MAX_LISTED_TABLES]) + (", …" if len(tables) > MAX_LISTED_TABLES else "")
+            lines.append(f"It sets REPLICA IDENTITY FULL there until the move ends, for: {listed}.")
+        lines.append(f"It creates the database {record.database} and the missing roles in the store. Start?")
+        _confirm("\n".join(lines), yes)
+        what = f"move start {shlex.quote(source.address)} --database {record.database}"
+        audit.logged(what, getpass.getuser(), Via.COMMAND, lambda: record.create(identity), lambda _: "has begun")
+        return identity
+
+    def _status(self, cluster: Cluster, *, database: str, **_: Any) -> None:
+        moves = [_chosen(cluster, database)] if database else summaries(cluster)
+        self._print([one_line(line) for move in moves for line in status.describe(move)] or ["There is no move."])
+
+    def _order(
+        self, cluster: Cluster, *, action: Action, database: str, without_source: bool, yes: bool = False, **_: Any
+    ) -> None:
+        move = _chosen(cluster, database)
+        record = Record(cluster, move.database)
+        if reason := refusal(action, move.state.phase):
+            raise MoveError(reason)
+        if action == Action.VERIFY:
+            answer = self._carry_out(record, move.identity, action)
+            self._print(answer.lines)
+            if not answer.is_success:
+                raise SystemExit(1)
+            return
+        _confirm(QUESTIONS[action].format(database=move.database), yes)
+        if without_source and _is_reachable(Source(move.identity.source)):
+            raise MoveError(f"the source answers, so run the command without --without-source. {UNCHANGED}")
+
+        def act() -> list[str]:
+            try:
+                if without_source:
+                    orders.end_without_source(record, move.identity, action)
+                    return [f"The move has ended. {_leftovers(move.identity.name)}"]
+                answer = self._carry_out(record, move.identity, action)
+            except MoveError as error:
+                raise BadRequest(str(error)) from None  # the log of operations takes the outcome from a StoreError
+            if not answer.is_success:
+                raise BadRequest(" ".join(answer.lines))
+            return answer.lines + _afterwards(record, move, action)
+
+        what = f"move {action} --database {move.database}{' --without-source' if without_source else ''}"
+        self._print(audit.logged(what, getpass.getuser(), Via.COMMAND, act, " ".join))
+
+    def _carry_out(self, record: Record, identity: Identity, action: Action) -> Answer:
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so a side gets its writes back first
+        with self._terminal() as terminal:
+            return orders.carry_out(record, identity, action, terminal)
+
+    def _print(self, lines: list[str]) -> None:
+        self.stdout.write("\n".join(lines))
+        self.stdout.flush()
+
+    @contextmanager
+    def _terminal(self) -> Iterator[Terminal]:
+        with self._live_line() as show:
+            console = Console(stderr=True, soft_wrap=True)
+
+            def show_progress(state: State, progress: Progress) -> None:
+                show(status.one_line_progress(state, progress))
+
+            yield Terminal(lambda line: console.print(Text(one_line(line))), show_progress)
+
+    @contextmanager
+    def _live_line(self) -> Iterator[Callable[[str], None]]:
+        """Yields a function that shows the progress on the standard error."""
+        console = Console(stderr=True, soft_wrap=True)
+        logged_at = time.monotonic()
+
+        def log(line: str) -> None:
+            nonlocal logged_at
+            if time.monotonic() >= logged_at + LOG_EVERY_S:
+                logged_at = time.monotonic()
+                console.print(Text(one_line(line)))
+
+        if not console.is_terminal:
+            yield log
+            return
+        with Live(console=console, transient=True) as live:
+            yield lambda line: live.update(Text(one_line(line)))
+
+
+def _database_of(source: Source) -> str:
+    with closing(source.connect()) as connection:
+        return connection.info.dbname
+
+
+def _is_reachable(source: Source) -> bool:
+    """A refused log-in counts as gone, because the database or the role may have been dropped."""
+    try:
+        source.connect().close()
+    except MoveError:
+        return False
+    return True
+
+
+def _chosen(cluster: Cluster, database: str) -> Summary:
+    moves = [move for move in summaries(cluster) if database in ("", move.database)]
+    if not moves:
+        raise MoveError(f"there is no move into {database}" if database else "there is no move")
+    if len(moves) > 1:
+        raise MoveError(f"name one of these with --database: {', '.join(move.database for move in moves)}")
+    return moves[0]
+
+
+def _confirm(question: str, yes: bool) -> None:
+    with suppress(EOFError):
+        if yes or input(f"{question} [y/N] ").strip().lower() in ("y", "yes"):
+            return
+    raise CommandError(f"That was not confirmed. {UNCHANGED} With --yes, the command does not ask.")
+
+
+def _leftovers(name: str) -> str:
+    drops = f"SELECT pg_drop_replication_slot('{name}'); DROP PUBLICATION {name};"
+    return f"If the source comes back, run there: {drops} To let it take writes: DROP SCHEMA {name} CASCADE;"
+
+
+def _afterwards(record: Record, move: Summary, action: Action) -> list[str]:
+    """Returns what the user should know after the action has succeeded."""
+    if action == Action.FINISH:
+        opening = f"To open it, run there: DROP SCHEMA {move.identity.name} CASCADE;"
+        return ["The move is finished. The source has no slot or publication of it.", f"It refuses writes. {opening}"]
+    if action == Action.ABANDON:
+        return ["The move is abandoned. Nothing of it is left at the source, and the store keeps only its roles."]
+    with suppress(StoreError):  # the action has happened anyway
+        for summary in summaries(record.cluster):
+            if summary.database == move.database:
+                return [f"{label}: {command}" for label, command in status.next_commands(summary)]
+    return []

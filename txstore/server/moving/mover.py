@@ -1,0 +1,460 @@
+"""Takes a move through its phases (docs/architecture/24-moving.md).
+
+    PREPARING ─ COPYING ─ FOLLOWING ⇄ CUTTING_OVER ─ MOVED ⇄ RETURNING ─ REOPENING ─ RETURNED
+        └──────────┴──────────┴─ ABANDONING            └─ FINISHING                      └─ ABANDONING
+
+The mover has no code for recovery. After a fault, it begins a new *attempt*, as it does after a kill: that takes a lock
+at the source, takes over the record, and runs the step of the stored phase again.
+
+*Invariants*:
+
+- The store is open only in MOVED and FINISHING, because its access changes in one transaction with the phase.
+- The source's fence is up before that transaction, and is lifted only in a phase in which the store is closed. Only the
+  connection that holds the lock lifts it. So the application can never write to both sides.
+- A cutover or a return goes on only while a command is waiting for it. Otherwise the side that had the writes gets them
+  back, so a mover that is started hours later surprises nobody.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from functools import cached_property
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from txstore.errors import StoreError
+from txstore.protocol.requests import Statement
+from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
+from txstore.server.backups.terminal import one_line
+from txstore.server.moving import reading, schema, way_back, writing
+from txstore.server.moving.access import Access, access_change
+from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
+from txstore.server.moving.errors import FenceBlocked, MoveError, is_transient
+from txstore.server.moving.follower import Follower
+from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Plan, Progress, Record, State
+from txstore.server.moving.reporter import Reporter
+from txstore.server.moving.source import catalog, fence, publication, schema_watch, slots, snapshots
+from txstore.server.moving.source.address import Connection, Source
+from txstore.server.moving.source.stream import ChangeStream
+from txstore.server.moving.status import MEANINGS
+from txstore.server.moving.verification import Match, Verification
+from txstore.server.moving.way_back import WayBack
+
+RETRY_S = 1.0
+WAY_BACK_PAUSE_S = 0.25
+CLOSE_ENOUGH_S = 2.0  # writes are stopped only when catching up takes no longer, because the pause lasts about as long
+FENCE_TIMEOUT_S = 3.0
+
+# An action can be ordered in these phases. Repeating one that has succeeded is no error.
+PHASES_FOR = {
+    Action.VERIFY: (Phase.FOLLOWING, Phase.CUTTING_OVER, Phase.MOVED, Phase.RETURNING),
+    Action.CUTOVER: (Phase.FOLLOWING, Phase.CUTTING_OVER, Phase.MOVED),
+    Action.BACK: (Phase.MOVED, Phase.RETURNING, Phase.REOPENING, Phase.RETURNED),
+    Action.FINISH: (Phase.MOVED, Phase.RETURNING, Phase.FINISHING),
+    Action.ABANDON: tuple(phase for phase in Phase if phase not in (Phase.MOVED, Phase.RETURNING, Phase.FINISHING)),
+}
+_PHASES_TO_COMPLETE = (Phase.CUTTING_OVER, Phase.RETURNING, Phase.REOPENING, Phase.FINISHING, Phase.ABANDONING)
+
+
+class Terminal(NamedTuple):
+    """Has the functions that tell the user about events, and that show the present progress."""
+
+    say: Callable[[str], object]
+    show: Callable[[State, Progress], object]
+
+
+class _AbandonOrdered(Exception):
+    """Stops the copy, so that the next attempt can abandon the move."""
+
+
+def refusal(action: Action, phase: Phase) -> str:
+    """Returns why the action does not fit the phase, or "" if it does."""
+    if phase in PHASES_FOR[action]:
+        return ""
+    return f"`{action}` is not possible in the phase '{phase}', so nothing was changed. {MEANINGS[phase]}"
+
+
+class Mover:
+    """Runs the move of a record, whose `source` may have a password.
+
+    With the id of an `only_order`, it stands in for a mover that is not running. It then ends when that order is no
+    longer open, or at once if another mover has the lock. Otherwise it waits for the lock, and runs until the move ends.
+    """
+
+    def __init__(
+        self,
+        record: Record,
+        source: Source,
+        identity: Identity,
+        terminal: Terminal,
+        concurrency: int = DEFAULT_CONCURRENCY,
+        only_order: str = "",
+    ) -> None:
+        self.record = record
+        self.source = source
+        self.name = identity.name
+        self.terminal = terminal
+        self.concurrency = concurrency
+        self.only_order = only_order
+        self.reporter = Reporter(record, source, self.name, lambda progress: terminal.show(record.state, progress))
+        self._identity = identity
+
+    def run(self) -> None:
+        """Outlasts outages of both sides. Raises MoveError or StoreError for a fault that somebody has to mend."""
+        with self.reporter.running():
+            while True:
+                try:
+                    if self._attempt():
+                        return
+                except _AbandonOrdered:
+                    continue
+                except (MoveError, StoreError) as error:
+                    self._report(error)
+                    if not is_transient(error):
+                        raise
+                time.sleep(RETRY_S)
+
+    def _attempt(self) -> bool:
+        """Returns whether the mover's work is done."""
+        if self.record.read(Identity) != self._identity:
+            return True  # another mover has ended the move
+        with closing(self.source.connect()) as control:
+            if not publication.try_lock(control):
+                self.reporter.is_active = False
+                if not self.only_order:
+                    self._tell_once("another mover is running, so this one waits until that one ends")
+                return bool(self.only_order)
+            self.record.take_over()
+            self.reporter.refresh_order()
+            self.reporter.is_active = True
+            with ExitStack() as resources:
+                _Attempt(self, control, resources).run()
+        return True
+
+    def _report(self, error: Exception) -> None:
+        problem = one_line(str(error))
+        if is_transient(error):
+            # While the source is down, no mover can have the lock, and the user should still learn the reason.
+            self.reporter.is_active = True
+            self._tell_once(f"{problem}; trying again")
+        else:
+            self.reporter.progress.problem = problem
+
+    def _tell_once(self, problem: str) -> None:
+        if problem != self.reporter.progress.problem:
+            self.terminal.say(problem)
+        self.reporter.progress.problem = problem
+
+
+class _Attempt:
+    """Runs the steps of a mover for as long as its `control` connection, which holds the lock, and its token last.
+
+    A step returns after a bounded piece of work, or after it has saved the next phase.
+    """
+
+    def __init__(self, mover: Mover, control: Connection, resources: ExitStack) -> None:
+        self._mover = mover
+        self._control = control
+        self._resources = resources
+        self._record = mover.record
+        self._cluster = mover.record.cluster
+        self._database = mover.record.database
+        self._name = mover.name
+        self._reporter = mover.reporter
+        self._progress = mover.reporter.progress
+        self._say = mover.terminal.say
+        self._verification: Verification | None = None
+        self._refreshed_for = ""  # the id of the order for which the materialized views were refreshed
+        self._has_ended = False
+
+    def run(self) -> None:
+        steps = {
+            Phase.PREPARING: self._prepare,
+            Phase.COPYING: self._copy,
+            Phase.FOLLOWING: self._follow,
+            Phase.CUTTING_OVER: self._cut_over,
+            Phase.MOVED: self._keep_way_back,
+            Phase.RETURNING: self._return,
+            Phase.REOPENING: self._reopen,
+            Phase.RETURNED: self._end_return,
+            Phase.FINISHING: self._finish,
+            Phase.ABANDONING: self._abandon,
+        }
+        self._resources.callback(self._cancel_verification)
+        self._progress.problem = ""
+        announced = None
+        while not self._has_ended and self._is_needed():
+            phase = self._record.state.phase
+            if phase != announced:
+                self._say(f"{self._database}: {phase}. {MEANINGS[phase]}")
+                announced = phase
+            self._tend_orders(phase)
+            steps[phase]()
+
+    def _is_needed(self) -> bool:
+        """A stand-in stays until its order is over, and until one side takes writes."""
+        if not self._mover.only_order or self._record.state.phase in _PHASES_TO_COMPLETE:
+            return True
+        order = self._reporter.order
+        return order is not None and order.id == self._mover.only_order
+
+    # -- orders
+
+    def _tend_orders(self, phase: Phase) -> None:
+        order = self._reporter.order
+        if self._verification is not None and (order is None or order.id != self._verification.order.id):
+            self._cancel_verification()
+        if order is not None and (reason := refusal(order.action, phase)):
+            self._answer(order, False, [reason])
+
+    def _order(self, action: Action) -> Order | None:
+        order = self._reporter.order
+        return order if order is not None and order.action == action else None
+
+    def _answer(self, order: Order, is_success: bool, lines: list[str]) -> None:
+        self._record.save(Answer(order.id, is_success, lines))
+        self._reporter.refresh_order()
+
+    def _enter(self, phase: Phase, *statements: Statement) -> None:
+        self._progress.activity = ""
+        self._record.advance(replace(self._record.state, phase=phase), *statements)
+
+    def _stop_if_abandoned(self) -> None:
+        if self._order(Action.ABANDON):
+            raise _AbandonOrdered
+
+    # -- the way in
+
+    @cached_property
+    def _plan(self) -> Plan:
+        return self._record.read(Plan) or Plan()  # without a record, the next guard fails
+
+    @cached_property
+    def _copier(self) -> Copier:
+        mover = self._mover
+        return Copier(
+            self._record,
+            mover.source,
+            self._control,
+            self._name,
+            mover.concurrency,
+            self._progress,
+            self._stop_if_abandoned,
+        )
+
+    @cached_property
+    def _follower(self) -> Follower:
+        # One stream serves all phases, because the source may need seconds to find the position for a new one.
+        stream = ChangeStream(self._mover.source, self._name, self._plan.tables, self._record.state.lsn)
+        follower = Follower(self._record, self._control, self._stream_resources.enter_context(stream), self._plan)
+        self._reporter.current_at = lambda: follower.current_at
+        return follower
+
+    @cached_property
+    def _stream_resources(self) -> ExitStack:
+        return self._resources.enter_context(ExitStack())
+
+    def _follow_until(self, lsn: int, action: Action) -> bool:
+        """Applies all commits below the LSN, and no later one. Returns False if the order is withdrawn before that."""
+        while self._record.state.lsn < lsn:
+            if not self._order(action):
+                return False
+            self._follower.apply_batch(lsn)
+        return True
+
+    def _prepare(self) -> None:
+        if self._order(Action.ABANDON):
+            self._enter(Phase.ABANDONING)
+        else:
+            self._copier.begin(self._say)
+
+    def _copy(self) -> None:
+        if self._order(Action.ABANDON):
+            self._enter(Phase.ABANDONING)
+            return
+        follower_lsn = self._record.state.lsn
+        self._copier.complete(self._plan)
+        consistent_lsn = max(self._record.state.copied_at.values(), default=0)
+        if follower_lsn < consistent_lsn:
+            self._progress.activity = "applying the changes of the meantime"
+            self._follower.apply_batch()
+            return
+        self._progress.activity = "refreshing materialized views"
+        writing.refresh_views(self._cluster, self._database)
+        self._record.state = replace(self._record.state, copied_at={})
+        self._enter(Phase.FOLLOWING)
+
+    def _follow(self) -> None:
+        if self._order(Action.ABANDON):
+            self._enter(Phase.ABANDONING)
+        elif order := self._order(Action.CUTOVER):
+            self._approach_cutover(order)
+        else:
+            self._verify(self._match_store_to_source)
+            self._follower.apply_batch()
+
+    def _approach_cutover(self, order: Order) -> None:
+        self._progress.activity = "catching up for the cutover"
+        if self._refreshed_for != order.id:
+            writing.refresh_views(self._cluster, self._database)
+            self._refreshed_for = order.id
+        started_at = time.monotonic()
+        has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
+        if has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
+            self._enter(Phase.CUTTING_OVER)
+
+    def _cut_over(self) -> None:
+        order = self._order(Action.CUTOVER)
+        try:
+            if order is not None and self._switch_to_store(order):
+                return
+        except (MoveError, StoreError) as error:
+            if is_transient(error):
+                raise
+            self._give_writes_back_to_source()
+            assert order is not None, "only the switch can fail"
+            self._answer(order, False, [one_line(f"The cutover has failed: {error}."), MEANINGS[Phase.FOLLOWING]])
+            if not isinstance(error, FenceBlocked):
+                raise
+        else:
+            self._give_writes_back_to_source()
+
+    def _switch_to_store(self, order: Order) -> bool:
+        """Returns False if the order is withdrawn before the store has caught up."""
+        record = self._record
+        started_at = time.monotonic()
+        fence.raise_fence(self._control, self._name, FENCE_TIMEOUT_S)
+        if not self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER):
+            return False
+        schema_watch.check_schema(self._control, self._plan.fingerprints)
+        writing.set_sequences(self._cluster, self._database, catalog.read_sequences(self._control), record.guard())
+        way_back.begin(self._control, self._name, reading.now(self._cluster))
+        self._enter(Phase.MOVED, access_change(self._database, Access.KEEPS_SCHEMA))
+        pause_s = time.monotonic() - started_at
+        self._answer(order, True, [f"The store takes the writes now. They have paused for {pause_s:.1f} s."])
+        return True
+
+    def _give_writes_back_to_source(self) -> None:
+        fence.lift_fence(self._control, self._name)
+        self._enter(Phase.FOLLOWING)
+
+    # -- the way back
+
+    @cached_property
+    def _way_back(self) -> WayBack:
+        self._drop_slot()
+        return WayBack(self._cluster, self._database, self._control, self._name, self._plan.tables)
+
+    def _drop_slot(self) -> None:
+        self._stream_resources.close()
+        slots.drop_slot(self._control, self._name)
+
+    def _update_source(self) -> int:
+        """Gives the source all commits up to now, and returns their timestamp."""
+        started_at = time.time()
+        ts = self._way_back.catch_up()
+        self._reporter.current_at = lambda: started_at
+        return ts
+
+    def _keep_way_back(self) -> None:
+        if self._order(Action.FINISH):
+            self._enter(Phase.FINISHING, access_change(self._database, Access.OPEN))
+        elif order := self._order(Action.BACK):
+            self._approach_return(order)
+        elif order := self._order(Action.CUTOVER):
+            self._answer(order, True, ["The store takes the writes now."])
+        else:
+            self._verify(self._match_source_to_store)
+            self._update_source()
+            time.sleep(WAY_BACK_PAUSE_S)
+
+    def _approach_return(self, order: Order) -> None:
+        self._progress.activity = "catching up for the return"
+        if self._refreshed_for != order.id:
+            self._update_source()
+            catalog.refresh_views(self._control)
+            self._refreshed_for = order.id
+        started_at = time.monotonic()
+        self._update_source()
+        if time.monotonic() - started_at <= CLOSE_ENOUGH_S:
+            self._enter(Phase.RETURNING, access_change(self._database, Access.CLOSED))
+
+    def _return(self) -> None:
+        order = self._order(Action.BACK)
+        reopening = access_change(self._database, Access.KEEPS_SCHEMA)
+        if order is None:
+            self._enter(Phase.MOVED, reopening)
+            return
+        try:
+            self._update_source()
+            catalog.set_sequences(self._control, reading.read_sequences(self._cluster, self._database))
+        except (MoveError, StoreError) as error:
+            if not is_transient(error):
+                self._enter(Phase.MOVED, reopening)
+                self._answer(order, False, [one_line(f"The return has failed: {error}."), MEANINGS[Phase.MOVED]])
+            raise
+        self._enter(Phase.REOPENING)
+
+    def _reopen(self) -> None:
+        fence.lift_fence(self._control, self._name)
+        self._progress.activity = "removing the move's objects from the source"
+        publication.remove_all(self._control, self._name)
+        self._enter(Phase.RETURNED)
+
+    def _end_return(self) -> None:
+        if self._order(Action.ABANDON):
+            self._enter(Phase.ABANDONING)
+            return
+        if order := self._order(Action.BACK):
+            self._answer(order, True, ["The source takes the writes again, and has every commit of the store."])
+        self._has_ended = True
+
+    # -- the ends
+
+    def _finish(self) -> None:
+        self._stream_resources.close()
+        publication.remove_all(self._control, self._name, keeps_fence=True)
+        self._record.delete()
+        self._has_ended = True
+
+    def _abandon(self) -> None:
+        self._stream_resources.close()
+        publication.remove_all(self._control, self._name)
+        schema.drop_database(self._cluster, self._database, self._name)
+        self._record.delete()
+        self._has_ended = True
+
+    # -- verification
+
+    def _verify(self, match: Match) -> None:
+        """Begins or goes on with an ordered verification."""
+        order = self._order(Action.VERIFY)
+        if order is None:
+            self._progress.activity = ""
+            return
+        if self._verification is None:
+            self._verification = Verification(order, self._record, self._plan.tables, self._progress)
+        if (answer := self._verification.advance(match)) is not None:
+            self._verification = None
+            self._answer(order, answer.is_success, answer.lines)
+
+    def _match_store_to_source(self, resources: ExitStack) -> tuple[Connection, int] | None:
+        self._progress.activity = WAITING_FOR_SNAPSHOT
+        with slots.create_slot(self._mover.source, self._name, is_temporary=True) as exported:
+            snapshot = resources.enter_context(snapshots.open_snapshot(self._mover.source, exported.name))
+        self._progress.activity = "catching up for the verification"
+        if not self._follow_until(exported.lsn, Action.VERIFY):
+            return None
+        return snapshot, reading.now(self._cluster)
+
+    def _match_source_to_store(self, resources: ExitStack) -> tuple[Connection, int]:
+        ts = self._update_source()
+        return resources.enter_context(snapshots.open_snapshot(self._mover.source)), ts
+
+    def _cancel_verification(self) -> None:
+        if self._verification is not None:
+            self._verification.cancel()
+        self._verification = None

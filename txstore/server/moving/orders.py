@@ -1,0 +1,135 @@
+"""Has the mover carry out an action for a command, which stands in for the mover if none is running."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from txstore.errors import StoreError
+from txstore.server.moving import schema
+from txstore.server.moving.access import Access, access_change
+from txstore.server.moving.errors import MoveError, is_transient
+from txstore.server.moving.mover import Mover, Terminal, refusal
+from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Progress, Record, State
+from txstore.server.moving.source.address import Source
+
+POLL_S = 0.2
+RENEW_S = 1.0
+ORDER_LIFETIME_S = 10.0  # the order of a killed command ends after this time
+
+
+def carry_out(record: Record, identity: Identity, action: Action, terminal: Terminal) -> Answer:
+    """Waits for the answer, and outlasts outages. It replaces the order of any other command.
+
+    Raises MoveError or StoreError. At Ctrl-C, it withdraws the order, and waits until one side takes writes.
+    """
+    order = Order(uuid4().hex, action)
+    waiter = _Waiter(record, identity, order, terminal)
+    try:
+        with _kept_open(record, order):
+            return waiter.await_answer()
+    except KeyboardInterrupt:
+        waiter.await_writable_side()
+        raise
+
+
+def end_without_source(record: Record, identity: Identity, action: Action) -> None:
+    """Does the store's part of FINISH or ABANDON. Raises MoveError if that does not fit the phase."""
+    record.take_over()
+    if reason := refusal(action, record.state.phase):
+        raise MoveError(reason)
+    if action == Action.ABANDON:
+        record.advance(replace(record.state, phase=Phase.ABANDONING))
+        schema.drop_database(record.cluster, record.database, identity.name)
+    elif record.state.phase != Phase.FINISHING:
+        record.advance(replace(record.state, phase=Phase.FINISHING), access_change(record.database, Access.OPEN))
+    record.delete()
+
+
+@contextmanager
+def _kept_open(record: Record, order: Order) -> Iterator[None]:
+    """Places the order, and withdraws it after the block. A thread renews it, because a stand-in is busy."""
+    has_ended = threading.Event()
+
+    def renewed() -> Order:
+        return replace(order, expires_at=time.time() + ORDER_LIFETIME_S)
+
+    def keep_renewing() -> None:
+        while not has_ended.wait(RENEW_S):
+            with suppress(StoreError):
+                record.amend(renewed())
+
+    record.post(renewed())
+    thread = threading.Thread(target=keep_renewing, daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+        with suppress(StoreError):  # then it expires
+            record.amend(replace(order, expires_at=0.0))
+
+
+class _Waiter:
+    """Watches the record for a command that has placed the `order`."""
+
+    def __init__(self, record: Record, identity: Identity, order: Order, terminal: Terminal) -> None:
+        self._record = record
+        self._identity = identity
+        self._order = order
+        self._terminal = terminal
+
+    def await_answer(self) -> Answer:
+        while True:
+            with _outlasting_outages():
+                # The order is read first, because another command may replace it just after it was answered.
+                order = self._record.read(Order)
+                answer = self._record.read(Answer)
+                if order is None or answer is None:
+                    return self._after_end()
+                if answer.id == self._order.id:
+                    return answer
+                if order.id != self._order.id:
+                    raise MoveError(f"another command has ordered `{order.action}` meanwhile")
+                self._watch_mover()
+            time.sleep(POLL_S)
+
+    def await_writable_side(self) -> None:
+        while True:
+            with _outlasting_outages():
+                state = self._record.read(State)
+                if state is None or state.phase not in (Phase.CUTTING_OVER, Phase.RETURNING, Phase.REOPENING):
+                    return
+                self._watch_mover()
+            time.sleep(POLL_S)
+
+    def _after_end(self) -> Answer:
+        if self._order.action not in (Action.FINISH, Action.ABANDON):
+            raise MoveError("another command has ended the move meanwhile")
+        return Answer(self._order.id, is_success=True)
+
+    def _watch_mover(self) -> None:
+        progress = self._record.read(Progress)
+        state = self._record.read(State)
+        if progress is None or state is None:
+            return
+        if progress.is_alive:
+            self._terminal.show(state, progress)
+        else:
+            source = Source(self._identity.source)
+            Mover(self._record, source, self._identity, self._terminal, only_order=self._order.id).run()
+
+
+@contextmanager
+def _outlasting_outages() -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        if not is_transient(error):
+            raise
