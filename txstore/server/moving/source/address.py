@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.sql import SQL, Literal
 
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 
@@ -36,6 +39,9 @@ _SETTINGS = {
     "standard_conforming_strings": "on",
     "search_path": "pg_catalog, pg_temp",
     "row_security": "off",
+    "array_nulls": "on",
+    "quote_all_identifiers": "off",
+    "jit": "off",
     "synchronous_commit": "on",
     "default_transaction_isolation": "read committed",
     "default_transaction_read_only": "off",
@@ -52,7 +58,17 @@ _SETTINGS = {
 # An older server lacks some of the settings.
 _APPLY_SETTINGS = """SELECT pg_catalog.set_config(name, value, false)
     FROM pg_catalog.json_each_text({}) AS wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL"""
-_REFUSALS = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
+_REFUSALS = (
+    "authentication failed",
+    "no password supplied",
+    "does not exist",
+    "pg_hba.conf",
+    "permission denied",
+    "not permitted to log in",
+    "must be superuser or replication role",
+)
+# libpq ends a password at its first "@" or "/", and takes the rest for the host or the database, which are shown.
+_AMBIGUOUS_URL = re.compile(r"postgres(ql)?://.*[@/].*@", re.DOTALL)
 
 
 class Source:
@@ -62,6 +78,8 @@ class Source:
     """
 
     def __init__(self, address: str) -> None:
+        if _AMBIGUOUS_URL.match(address):
+            raise MoveError("the source's address is ambiguous: in a name or password, write @ as %40 and / as %2F")
         try:
             self._keywords = {key: str(value) for key, value in conninfo_to_dict(address).items()}
         except psycopg.Error:
@@ -90,23 +108,32 @@ class Source:
             reason = " ".join(str(error).split())
             if any(refusal in reason for refusal in _REFUSALS):
                 advice = "correct the address, or give the password in PGPASSWORD or ~/.pgpass"
+                if is_replication:
+                    advice = "the role needs the attribute REPLICATION"
                 raise MoveError(f"the source refuses the log-in ({reason}): {advice}") from None
             raise SourceUnavailable(f"the source does not answer ({reason})") from None
-        with source_errors():
-            settings = psycopg.sql.Literal(psycopg.types.json.Json(_SETTINGS))
-            connection.execute(psycopg.sql.SQL(_APPLY_SETTINGS).format(settings))
+        try:
+            connection.execute(SQL(_APPLY_SETTINGS).format(Literal(json.dumps(_SETTINGS))))
+        except psycopg.Error as error:
+            connection.close()
+            raise move_error(error) from error
         return connection
+
+
+def move_error(error: psycopg.Error) -> MoveError:
+    """Returns SourceUnavailable if another attempt may succeed, and a plain MoveError otherwise."""
+    reason = error.diag.message_primary or " ".join(str(error).split())
+    sqlstate = error.sqlstate or "08006"
+    # These classes are those of connections, of rolled back transactions, of resources and of shutdowns.
+    if isinstance(error, psycopg.OperationalError) and sqlstate[:2] in ("08", "40", "53", "57"):
+        return SourceUnavailable(f"the source does not answer ({reason})")
+    return MoveError(f"the source reports: {reason}")
 
 
 @contextmanager
 def source_errors() -> Iterator[None]:
-    """Turns psycopg's errors into SourceUnavailable if another attempt may succeed, and into MoveError otherwise."""
+    """Turns psycopg's errors into those of `move_error`. It also works as a decorator."""
     try:
         yield
     except psycopg.Error as error:
-        reason = error.diag.message_primary or " ".join(str(error).split())
-        sqlstate = error.sqlstate or "08006"
-        # These classes are those of connections, of rolled back transactions, of resources and of shutdowns.
-        if isinstance(error, psycopg.OperationalError) and sqlstate[:2] in ("08", "40", "53", "57"):
-            raise SourceUnavailable(f"the source does not answer ({reason})") from error
-        raise MoveError(f"the source reports: {reason}") from error
+        raise move_error(error) from error

@@ -1,0 +1,125 @@
+"""Stops all writes at the source, and lets them go on again.
+
+Each table gets a trigger that reads the view `fence` before a statement writes. The triggers are added one by one while
+the view says "lifted", which stops nobody. One statement then replaces the view. Each transaction that has written
+holds a lock on the view, so that statement waits for exactly those, and new writers queue behind it. Locking the tables
+instead would deadlock again and again with an application that writes to them in different orders.
+
+*Invariant*: once `raise_fence` has returned, only a transaction that has set `txstore.mover` commits a write. Triggers
+and the definitions of views ignore snapshots, so this also holds for transactions that began earlier.
+
+The fence does not stop `nextval`. It stops DDL only if the mover is a superuser, because that needs an event trigger.
+"""
+
+from __future__ import annotations
+
+import time
+
+from txstore.server.moving.errors import FenceBlocked
+from txstore.server.moving.source.address import Connection, source_errors
+from txstore.server.moving.source.catalog import USER_RELATIONS
+from txstore.server.moving.source.locks import Blocked, change_schema
+
+# This exceeds the usual deadlock_timeout, after which PostgreSQL lets a queued writer pass that an earlier one needs.
+_LONGEST_WAIT_S = 2.0
+_LIFT_TIMEOUT_S = 60.0
+
+_VIEW = "CREATE OR REPLACE VIEW {name}.fence AS SELECT {is_raised} AS is_raised"
+# The functions have their owner's rights, because the application's roles have none in the schema.
+_FUNCTION = """
+CREATE OR REPLACE FUNCTION {name}.{function}() RETURNS {kind}
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF current_setting('txstore.mover', true) IS DISTINCT FROM '{name}' THEN
+        {body}
+    END IF;
+    RETURN {result};
+END $$"""
+_REFUSE = """IF (SELECT is_raised FROM {name}.fence) THEN
+            RAISE read_only_sql_transaction USING
+                MESSAGE = 'this database has moved to txstore, so it is read-only here',
+                HINT = 'Connect to txstore instead, or return to this database with `txstore move back`.';
+        END IF;"""
+_REFUSE_DDL = """IF TG_EVENT = 'sql_drop' THEN
+            PERFORM FROM pg_event_trigger_dropped_objects()
+            WHERE original AND NOT is_temporary AND coalesce(schema_name, object_name, '') <> '{name}';
+        ELSE
+            PERFORM FROM pg_event_trigger_ddl_commands()
+            WHERE coalesce(schema_name, '') NOT IN ('pg_temp', '{name}') AND TG_TAG <> 'REFRESH MATERIALIZED VIEW';
+        END IF;
+        IF FOUND THEN {refuse} END IF;"""
+_EVENT_TRIGGER = """DROP EVENT TRIGGER IF EXISTS {name}_{event};
+    CREATE EVENT TRIGGER {name}_{event} ON {event} EXECUTE FUNCTION {name}.refuse_ddl();
+    ALTER EVENT TRIGGER {name}_{event} ENABLE ALWAYS"""
+_ADD_TRIGGER = """CREATE TRIGGER {name} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
+    FOR EACH STATEMENT EXECUTE FUNCTION {name}.refuse_write()"""
+# An ordinary trigger would not fire under session_replication_role = replica.
+_ENABLE_TRIGGER = "ALTER TABLE ONLY {table} ENABLE ALWAYS TRIGGER {name}"
+# A statement fires only the triggers of the table that it names, so partitioned tables need their own.
+_OPEN_TABLES = f"""SELECT sql_name, tgname IS NOT NULL FROM ({USER_RELATIONS}) relation
+    LEFT JOIN pg_trigger ON tgrelid = relation.oid AND tgname = '{{name}}'
+    WHERE relkind IN ('r', 'p') AND tgenabled IS DISTINCT FROM 'A' ORDER BY 1"""
+_FENCED_TABLES = "SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s ORDER BY 1"
+
+
+@source_errors()
+def raise_fence(conn: Connection, name: str, timeout_s: float) -> None:
+    """Returns once the writers in flight have ended, and all later ones are refused.
+
+    Raises FenceBlocked if they have not ended after about `timeout_s`. Then the application goes on writing.
+    """
+    deadline = time.monotonic() + timeout_s
+    try:
+        if not _has_view(conn, name):
+            change_schema(conn, name, [], _helper_objects(conn, name), deadline)
+        for table, has_trigger in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
+            steps = [_ENABLE_TRIGGER] if has_trigger else [_ADD_TRIGGER, _ENABLE_TRIGGER]
+            sql = "; ".join(steps).format(name=name, table=table)
+            change_schema(conn, name, [table], sql, deadline, _LONGEST_WAIT_S)
+        if not is_raised(conn, name):
+            _replace_view(conn, name, True, deadline)
+    except Blocked as error:
+        raise FenceBlocked(f"the writes at the source were not stopped, because {error}") from None
+
+
+@source_errors()
+def lift_fence(conn: Connection, name: str) -> None:
+    """Lets the application write again. It locks no table, so it waits for no reader. The triggers stay."""
+    if is_raised(conn, name):
+        _replace_view(conn, name, False, time.monotonic() + _LIFT_TIMEOUT_S)
+
+
+@source_errors()
+def is_raised(conn: Connection, name: str) -> bool:
+    return _has_view(conn, name) and conn.execute(f"SELECT is_raised FROM {name}.fence").fetchone() == (True,)
+
+
+@source_errors()
+def drop_triggers(conn: Connection, name: str, deadline: float) -> None:
+    """Drops the tables' triggers one by one, since each needs an exclusive lock. Raises Blocked."""
+    for (table,) in conn.execute(_FENCED_TABLES, [name]).fetchall():
+        change_schema(conn, name, [table], f"DROP TRIGGER {name} ON {table}", deadline)
+
+
+def _has_view(conn: Connection, name: str) -> bool:
+    return conn.execute("SELECT to_regclass(%s) IS NOT NULL", [f"{name}.fence"]).fetchone() == (True,)
+
+
+def _replace_view(conn: Connection, name: str, is_raised: bool, deadline: float) -> None:
+    sql = _VIEW.format(name=name, is_raised=is_raised)
+    change_schema(conn, name, [f"{name}.fence"], sql, deadline, _LONGEST_WAIT_S)
+
+
+def _helper_objects(conn: Connection, name: str) -> str:
+    """Returns the statements that make a lifted fence, without the tables' triggers."""
+    refuse = _REFUSE.format(name=name)
+    steps = [
+        f"CREATE SCHEMA IF NOT EXISTS {name}",
+        _VIEW.format(name=name, is_raised=False),
+        _FUNCTION.format(name=name, function="refuse_write", kind="trigger", body=refuse, result="NULL"),
+    ]
+    if conn.info.parameter_status("is_superuser") == "on":
+        body = _REFUSE_DDL.format(name=name, refuse=refuse)
+        steps.append(_FUNCTION.format(name=name, function="refuse_ddl", kind="event_trigger", body=body, result=""))
+        steps.extend(_EVENT_TRIGGER.format(name=name, event=event) for event in ("ddl_command_end", "sql_drop"))
+    return "; ".join(steps)

@@ -1,0 +1,156 @@
+"""Notices changes of the source's schema, which logical decoding does not report.
+
+The fingerprints come from the catalogs' raw rows. Functions such as pg_get_indexdef() would ignore the snapshot, wait
+for locks, and take much longer. Object ids are left out where an object can be made again without harm, so that undoing
+a change restores its fingerprint. Roles, comments and storage options are not watched.
+"""
+
+from __future__ import annotations
+
+from txstore.server.moving.errors import SchemaChanged
+from txstore.server.moving.source.address import Connection, source_errors
+from txstore.server.moving.source.catalog import NAME_PATTERN, USER_SCHEMAS
+
+_NAMED_OBJECTS = 10
+_RELATIONS = f"""schemas AS ({USER_SCHEMAS}),
+relations AS (
+    SELECT class.oid, relkind, relowner, relacl, relreplident, relpersistence, relrowsecurity, relforcerowsecurity,
+           reloptions, relfilenode, nspname || '.' || relname AS name
+    FROM pg_class class JOIN schemas ON schemas.oid = relnamespace WHERE relkind NOT IN ('i', 'I'))"""
+
+# Rows with the same description are summed up, which does not depend on their order.
+_DEFINITIONS = f"""
+WITH {_RELATIONS},
+types AS (
+    SELECT type.*, nspname || '.' || typname AS name FROM pg_type type JOIN schemas ON schemas.oid = typnamespace
+    WHERE typrelid = 0 AND typcategory <> 'A' OR typtype = 'd'),
+definitions (description, definition) AS (
+    SELECT 'the owner or grants of the database', (datdba, coalesce(datacl, acldefault('d', datdba)))::text
+    FROM pg_database WHERE datname = current_database()
+  UNION ALL
+    SELECT 'schema ' || nspname, (nspowner, coalesce(nspacl, acldefault('n', nspowner)))::text FROM schemas
+  UNION ALL
+    SELECT CASE relkind WHEN 'S' THEN 'sequence ' WHEN 'v' THEN 'view ' WHEN 'm' THEN 'view ' WHEN 'c' THEN 'type '
+                        ELSE 'table ' END || name,
+           (CASE relkind WHEN 'r' THEN oid END, relkind, relreplident, relpersistence, relrowsecurity,
+            relforcerowsecurity, CASE relkind WHEN 'v' THEN reloptions END)::text
+    FROM relations
+  UNION ALL
+    SELECT 'the owner or grants of ' || name,
+           (relowner, coalesce(relacl, acldefault(CASE relkind WHEN 'S' THEN 's' ELSE 'r' END::"char", relowner)))::text
+    FROM relations
+  UNION ALL
+    SELECT 'the columns of ' || name,
+           (SELECT sum(hashtextextended(concat_ws(' ', attnum, attname, atttypid, atttypmod, attnotnull, attidentity,
+                                                  attgenerated, attcollation, attacl), 0))
+            FROM pg_attribute WHERE attrelid = relations.oid AND attnum > 0 AND NOT attisdropped)::text
+    FROM relations WHERE relkind <> 'S'
+  UNION ALL
+    SELECT 'the columns of ' || name, (adnum, adbin)::text FROM pg_attrdef JOIN relations ON relations.oid = adrelid
+  UNION ALL
+    SELECT 'table ' || name, (inhparent, inhseqno)::text FROM pg_inherits JOIN relations ON relations.oid = inhrelid
+  UNION ALL
+    SELECT 'constraint ' || conname || ' of ' || coalesce(relations.name, types.name),
+           concat_ws(' ', contype, condeferrable, condeferred, convalidated, conkey, confrelid, confkey, confupdtype,
+                     confdeltype, confmatchtype, conexclop, conbin)
+    FROM pg_constraint LEFT JOIN relations ON relations.oid = conrelid LEFT JOIN types ON types.oid = contypid
+    WHERE relations.oid IS NOT NULL AND contype <> 'n' OR types.oid IS NOT NULL
+  UNION ALL
+    SELECT 'index ' || relname || ' of ' || name,
+           concat_ws(' ', relam, indisunique, indisreplident, indnkeyatts, indkey, indcollation, indclass, indoption,
+                     indexprs, indpred)
+    FROM pg_index JOIN relations ON relations.oid = indrelid JOIN pg_class class ON class.oid = indexrelid
+    WHERE indisvalid
+  UNION ALL
+    SELECT 'trigger ' || tgname || ' of ' || name,
+           (tgfoid, tgtype, tgenabled, tgdeferrable, tginitdeferred, tgattr, tgargs, tgqual, tgoldtable, tgnewtable)::text
+    FROM pg_trigger JOIN relations ON relations.oid = tgrelid WHERE NOT tgisinternal AND tgname !~ '{NAME_PATTERN}'
+  UNION ALL
+    SELECT CASE rulename WHEN '_RETURN' THEN 'view ' ELSE 'rule ' || rulename || ' of ' END || name,
+           concat_ws(' ', ev_type, ev_enabled, is_instead, ev_qual, ev_action)
+    FROM pg_rewrite JOIN relations ON relations.oid = ev_class
+  UNION ALL
+    SELECT 'policy ' || polname || ' of ' || name, (polcmd, polpermissive, polroles, polqual, polwithcheck)::text
+    FROM pg_policy JOIN relations ON relations.oid = polrelid
+  UNION ALL
+    SELECT 'sequence ' || name, (seqtypid, seqstart, seqincrement, seqmax, seqmin, seqcache, seqcycle)::text
+    FROM pg_sequence JOIN relations ON relations.oid = seqrelid
+  UNION ALL
+    SELECT 'function ' || nspname || '.' || proname,
+           (to_jsonb(function) - 'oid' - 'proacl', coalesce(proacl, acldefault('f', proowner)))::text
+    FROM pg_proc function JOIN schemas ON schemas.oid = pronamespace
+    WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = function.oid AND deptype = 'e')
+  UNION ALL
+    SELECT 'type ' || name, (typtype, typowner, typbasetype, typtypmod, typnotnull, typcollation, typdefaultbin,
+                             coalesce(typacl, acldefault('T', typowner)))::text
+    FROM types
+  UNION ALL
+    SELECT 'type ' || name, (enumsortorder, enumlabel)::text FROM pg_enum JOIN types ON types.oid = enumtypid
+  UNION ALL
+    SELECT 'collation ' || nspname || '.' || collname, collowner::text
+    FROM pg_collation JOIN schemas ON schemas.oid = collnamespace
+  UNION ALL
+    SELECT 'operator ' || nspname || '.' || oprname, (oprleft, oprright, oprcode::oid)::text
+    FROM pg_operator JOIN schemas ON schemas.oid = oprnamespace
+  UNION ALL
+    SELECT 'extension ' || extname, (extversion, extnamespace)::text FROM pg_extension
+  UNION ALL
+    SELECT 'the default privileges', (defaclrole, defaclnamespace, defaclobjtype, defaclacl)::text FROM pg_default_acl
+  UNION ALL
+    -- Changes are missing even if a change of the publication was undone. Its rows' versions show that.
+    SELECT 'publication ' || pubname,
+           (xmin, ARRAY(SELECT oid FROM pg_publication_rel WHERE prpubid = publication.oid ORDER BY oid))::text
+    FROM pg_publication publication WHERE pubname ~ '{NAME_PATTERN}')
+SELECT description, sum(hashtextextended(definition, 0))::text FROM definitions GROUP BY description"""
+
+# ALTER COLUMN ... TYPE ... USING can change all values and keep the type, and the stream has nothing of it. It leaves
+# a new file and a new version of the column's row. Either of the two alone is harmless, as after TRUNCATE.
+_VALUES_OF = "the stored values of "
+_STORAGE = f"""
+WITH {_RELATIONS}
+SELECT '{_VALUES_OF}' || name,
+       concat(relfilenode, ' ', (SELECT sum(hashtextextended(xmin::text, attnum)) FROM pg_attribute
+                                 WHERE attrelid = relations.oid AND attnum > 0 AND NOT attisdropped))
+FROM relations WHERE relkind = 'r'"""
+
+
+@source_errors()
+def fingerprints(conn: Connection) -> dict[str, str]:
+    """Returns a fingerprint for each object, by its description. `conn` may read from a snapshot."""
+    return dict(conn.execute(f"({_DEFINITIONS}) UNION ALL ({_STORAGE})").fetchall())
+
+
+def check_schema(conn: Connection, expected: dict[str, str]) -> None:
+    """Raises SchemaChanged unless the source's schema is the one that had the `expected` fingerprints."""
+    actual = fingerprints(conn)
+    if actual == expected:
+        return
+    differences = [
+        difference
+        for description in sorted(expected.keys() | actual.keys())
+        if (difference := _difference(description, expected.get(description), actual.get(description)))
+    ]
+    if not differences:
+        return
+    if len(differences) > _NAMED_OBJECTS:
+        differences[_NAMED_OBJECTS:] = [f"and {len(differences) - _NAMED_OBJECTS} more"]
+    raise SchemaChanged(
+        f"the source's schema has changed since it was copied ({'; '.join(differences)}): "
+        "undo that change, or run `txstore move abandon` and start again"
+    )
+
+
+def _difference(description: str, expected: str | None, actual: str | None) -> str:
+    """Returns an empty text if there is none that matters."""
+    if expected == actual:
+        return ""
+    if expected is None or actual is None:
+        if description.startswith(("the columns of ", "the owner or grants of ", _VALUES_OF)):
+            return ""  # the object itself is named
+        return f"added: {description}" if expected is None else f"dropped: {description}"
+    if description.startswith(_VALUES_OF):
+        expected_file, _, expected_columns = expected.partition(" ")
+        actual_file, _, actual_columns = actual.partition(" ")
+        is_rewritten = expected_file != actual_file and expected_columns != actual_columns
+        return f"rewritten: {description}" if is_rewritten else ""
+    return f"changed: {description}"
