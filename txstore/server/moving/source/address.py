@@ -57,7 +57,8 @@ _SETTINGS = {
 }
 # An older server lacks some of the settings.
 _APPLY_SETTINGS = """SELECT pg_catalog.set_config(name, value, false)
-    FROM pg_catalog.json_each_text({}) AS wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL"""
+    FROM pg_catalog.json_each_text({}) AS wanted (name, value)
+    WHERE pg_catalog.current_setting(name, true) IS NOT NULL"""
 _REFUSALS = (
     "authentication failed",
     "no password supplied",

@@ -63,7 +63,8 @@ definitions (description, definition) AS (
     WHERE indisvalid
   UNION ALL
     SELECT 'trigger ' || tgname || ' of ' || name,
-           (tgfoid, tgtype, tgenabled, tgdeferrable, tginitdeferred, tgattr, tgargs, tgqual, tgoldtable, tgnewtable)::text
+           (tgfoid, tgtype, tgenabled, tgdeferrable, tginitdeferred, tgattr, tgargs, tgqual, tgoldtable,
+            tgnewtable)::text
     FROM pg_trigger JOIN relations ON relations.oid = tgrelid WHERE NOT tgisinternal AND tgname !~ '{NAME_PATTERN}'
   UNION ALL
     SELECT CASE rulename WHEN '_RETURN' THEN 'view ' ELSE 'rule ' || rulename || ' of ' END || name,
@@ -79,7 +80,8 @@ definitions (description, definition) AS (
     SELECT 'function ' || nspname || '.' || proname,
            (to_jsonb(function) - 'oid' - 'proacl', coalesce(proacl, acldefault('f', proowner)))::text
     FROM pg_proc function JOIN schemas ON schemas.oid = pronamespace
-    WHERE NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = function.oid AND deptype = 'e')
+    WHERE NOT EXISTS (SELECT FROM pg_depend
+                      WHERE classid = 'pg_proc'::regclass AND objid = function.oid AND deptype = 'e')
   UNION ALL
     SELECT 'type ' || name, (typtype, typowner, typbasetype, typtypmod, typnotnull, typcollation, typdefaultbin,
                              coalesce(typacl, acldefault('T', typowner)))::text
