@@ -50,13 +50,14 @@ class Database:
 
     def __init__(self, server: PostgresServer, stack: ExitStack, encoding: str = "UTF8") -> None:
         self._stack = stack
+        self._server = server
         self.dbname = f"shop_{next(_numbers)}"
         self.name = publication.new_name()
         with psycopg.connect(server.address, autocommit=True) as admin:
             admin.execute(f"CREATE DATABASE {self.dbname} OWNER shop ENCODING {encoding} TEMPLATE template0")
         self._address = make_conninfo(server.address, dbname=self.dbname, password=PASSWORD, client_encoding="UTF8")
         self.source = self.source_of("mover")
-        stack.callback(self._drop_slot)
+        stack.callback(self._drop)
         self.reconnect()
 
     def reconnect(self) -> None:
@@ -97,9 +98,11 @@ class Database:
         with self.stream(start_lsn) as stream:
             return [(event.old, event.new) for event in self.drain(stream) if isinstance(event, Change)]
 
-    def _drop_slot(self) -> None:
+    def _drop(self) -> None:
         with closing(self.source_of("postgres").connect()) as conn:
             slots.drop_slot(conn, self.name)
+        with psycopg.connect(self._server.address, autocommit=True) as admin:
+            admin.execute(f"DROP DATABASE {self.dbname} (FORCE)")
 
 
 @pytest.fixture
@@ -231,7 +234,7 @@ def test_each_kind_of_table_can_be_updated_and_followed_and_gets_its_identity_ba
     for _ in range(2):
         publication.remove_all(db.conn, db.name)
     assert db.rows(LEFTOVERS) == []
-    assert schema_watch.fingerprints(db.conn) == before
+    schema_watch.check_schema(db.conn, before)
 
 
 def test_tables_that_cannot_be_followed_are_refused_before_anything_changes(db):
@@ -490,7 +493,7 @@ def test_the_stream_refuses_rows_of_another_shape_but_outlasts_a_column_that_was
 WATCHED = """
     CREATE TYPE mood AS ENUM ('sad'); CREATE DOMAIN price AS int; CREATE TYPE pair AS (a int);
     CREATE TABLE items (id serial PRIMARY KEY, n int CHECK (n > 0), note text); CREATE INDEX by_note ON items (note);
-    INSERT INTO items (n) VALUES (1);
+    INSERT INTO items (n) VALUES (1); ALTER TABLE items ADD added int DEFAULT 1;
     CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END';
     CREATE TRIGGER touch BEFORE UPDATE ON items FOR EACH ROW EXECUTE FUNCTION touch();
     CREATE VIEW ids AS SELECT id FROM items; CREATE MATERIALIZED VIEW totals AS SELECT count(*) FROM items"""
@@ -502,6 +505,7 @@ SCHEMA_CHANGES = {
     "ALTER TABLE items ALTER n SET DEFAULT 1": "changed: the columns of public.items",
     "ALTER TABLE items ALTER n SET NOT NULL": "changed: the columns of public.items",
     "ALTER TABLE items ALTER n TYPE int USING n * 100": "rewritten: the stored values of public.items",
+    "ALTER TABLE items ALTER added TYPE int USING 2": "rewritten: the stored values of public.items",
     "ALTER TABLE items DROP CONSTRAINT items_n_check, ADD CHECK (n > -1)": "changed: constraint items_n_check",
     "ALTER TABLE items DISABLE TRIGGER touch": "changed: trigger touch of public.items",
     "ALTER TABLE items REPLICA IDENTITY NOTHING": "changed: table public.items",
@@ -521,7 +525,6 @@ SCHEMA_CHANGES = {
     "ALTER PUBLICATION {name} DROP TABLE items; ALTER PUBLICATION {name} ADD TABLE items": "changed: publication",
 }
 HARMLESS = [
-    "TRUNCATE items RESTART IDENTITY",
     "VACUUM (FULL, FREEZE, ANALYZE)",
     "CLUSTER items USING by_note",
     "REINDEX TABLE CONCURRENTLY items",
@@ -531,6 +534,7 @@ HARMLESS = [
     "DROP INDEX by_note; CREATE INDEX by_note ON items (note)",
     "CREATE TABLE more (id int REFERENCES items); DROP TABLE more",
     "GRANT SELECT ON items TO PUBLIC; REVOKE SELECT ON items FROM PUBLIC",
+    "TRUNCATE items RESTART IDENTITY",
 ]
 
 
@@ -557,8 +561,9 @@ def test_maintenance_and_the_fence_are_no_changes_of_the_schema(db):
         admin.execute(statement)
         schema_watch.check_schema(db.conn, expected)
     fence.raise_fence(db.conn, db.name, TIMEOUT_S)
-    admin.execute("BEGIN; LOCK items")  # the check waits for no lock
     schema_watch.check_schema(db.conn, expected)
+    admin.execute("BEGIN; LOCK items")  # the fingerprints wait for no lock
+    assert schema_watch.fingerprints(db.conn).keys() == expected.keys()
 
 
 # The fence

@@ -13,7 +13,8 @@ The fence does not stop `nextval`. It stops DDL only if the mover is a superuser
 
 from __future__ import annotations
 
-import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from txstore.server.moving.errors import FenceBlocked
 from txstore.server.moving.source.address import Connection, source_errors
@@ -63,30 +64,33 @@ _FENCED_TABLES = "SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = 
 
 
 @source_errors()
-def raise_fence(conn: Connection, name: str, timeout_s: float) -> None:
-    """Returns once the writers in flight have ended, and all later ones are refused.
-
-    Raises FenceBlocked if they have not ended after about `timeout_s`. Then the application goes on writing.
-    """
-    deadline = time.monotonic() + timeout_s
-    try:
+def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
+    """Adds the triggers that are missing, while the application goes on. Raises FenceBlocked as `raise_fence` does."""
+    with _giving_up():
         if not _has_view(conn, name):
-            change_schema(conn, name, [], _helper_objects(conn, name), deadline)
+            change_schema(conn, name, [], _helper_objects(conn, name), timeout_s)
         for table, has_trigger in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
             steps = [_ENABLE_TRIGGER] if has_trigger else [_ADD_TRIGGER, _ENABLE_TRIGGER]
             sql = "; ".join(steps).format(name=name, table=table)
-            change_schema(conn, name, [table], sql, deadline, _LONGEST_WAIT_S)
-        if not is_raised(conn, name):
-            _replace_view(conn, name, True, deadline)
-    except Blocked as error:
-        raise FenceBlocked(f"the writes at the source were not stopped, because {error}") from None
+            change_schema(conn, name, [table], sql, timeout_s, _LONGEST_WAIT_S)
+
+
+def raise_fence(conn: Connection, name: str, timeout_s: float) -> None:
+    """Prepares the fence, and returns once the writers in flight have ended and all later ones are refused.
+
+    Raises FenceBlocked if it has waited about `timeout_s` for one lock. Then the application goes on writing.
+    """
+    prepare_fence(conn, name, timeout_s)
+    if not is_raised(conn, name):
+        with _giving_up():
+            _replace_view(conn, name, True, timeout_s)
 
 
 @source_errors()
 def lift_fence(conn: Connection, name: str) -> None:
     """Lets the application write again. It locks no table, so it waits for no reader. The triggers stay."""
     if is_raised(conn, name):
-        _replace_view(conn, name, False, time.monotonic() + _LIFT_TIMEOUT_S)
+        _replace_view(conn, name, False, _LIFT_TIMEOUT_S)
 
 
 @source_errors()
@@ -95,19 +99,27 @@ def is_raised(conn: Connection, name: str) -> bool:
 
 
 @source_errors()
-def drop_triggers(conn: Connection, name: str, deadline: float) -> None:
+def drop_triggers(conn: Connection, name: str, timeout_s: float) -> None:
     """Drops the tables' triggers one by one, since each needs an exclusive lock. Raises Blocked."""
     for (table,) in conn.execute(_FENCED_TABLES, [name]).fetchall():
-        change_schema(conn, name, [table], f"DROP TRIGGER {name} ON {table}", deadline)
+        change_schema(conn, name, [table], f"DROP TRIGGER {name} ON {table}", timeout_s)
+
+
+@contextmanager
+def _giving_up() -> Iterator[None]:
+    try:
+        yield
+    except Blocked as error:
+        raise FenceBlocked(f"the writes at the source were not stopped, because {error}") from None
 
 
 def _has_view(conn: Connection, name: str) -> bool:
     return conn.execute("SELECT to_regclass(%s) IS NOT NULL", [f"{name}.fence"]).fetchone() == (True,)
 
 
-def _replace_view(conn: Connection, name: str, is_raised: bool, deadline: float) -> None:
+def _replace_view(conn: Connection, name: str, is_raised: bool, timeout_s: float) -> None:
     sql = _VIEW.format(name=name, is_raised=is_raised)
-    change_schema(conn, name, [f"{name}.fence"], sql, deadline, _LONGEST_WAIT_S)
+    change_schema(conn, name, [f"{name}.fence"], sql, timeout_s, _LONGEST_WAIT_S)
 
 
 def _helper_objects(conn: Connection, name: str) -> str:

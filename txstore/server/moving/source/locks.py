@@ -34,13 +34,14 @@ class Blocked(MoveError):
 
 @source_errors()
 def change_schema(
-    conn: Connection, name: str, relations: Sequence[str], sql: str, deadline: float, longest_wait_s: float = 0.5
+    conn: Connection, name: str, relations: Sequence[str], sql: str, timeout_s: float, longest_wait_s: float = 0.5
 ) -> None:
     """Runs `sql`, which locks the `relations`, as one transaction that passes the fence of the move `name`.
 
-    The application waits for at most `longest_wait_s` at a time. Raises Blocked if an attempt fails after the
-    `deadline`, which is a value of time.monotonic().
+    The application waits for at most `longest_wait_s` at a time. Raises Blocked if an attempt fails after
+    `timeout_s`.
     """
+    deadline = time.monotonic() + timeout_s
     steps = [f"SET LOCAL txstore.mover = '{name}'"]
     if relations:
         # This lock ends an autovacuum, and no read or write queues behind it.

@@ -7,7 +7,6 @@ identity is set before its table is published, and is restored after the publica
 from __future__ import annotations
 
 import secrets
-import time
 
 from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import MoveError
@@ -58,21 +57,20 @@ def try_lock(conn: Connection) -> bool:
 @source_errors()
 def publish(conn: Connection, name: str, timeout_s: float = LOCK_TIMEOUT_S) -> list[Table]:
     """Publishes all tables and returns them. Raises MoveError if one cannot be published, or stays locked."""
-    deadline = time.monotonic() + timeout_s
     tables = list_tables(conn)
     unidentified = tables_without_identity(conn)
     _refuse_unpublishable(conn, unidentified)
     conn.execute(_CREATE_SCHEMA.format(name=name))
     for table in unidentified:
         sql = _SET_FULL_IDENTITY.format(name=name, oid=table.oid, table=table.sql_name)
-        change_schema(conn, name, [table.sql_name], sql, deadline)
+        change_schema(conn, name, [table.sql_name], sql, timeout_s)
     if not conn.execute("SELECT FROM pg_publication WHERE pubname = %s", [name]).rowcount:
         # PostgreSQL 18 refuses an UPDATE if the identity has a generated column that is not published.
         options = "WITH (publish_generated_columns = stored)" if conn.info.server_version >= _VERSION_18 else ""
         conn.execute(f"CREATE PUBLICATION {name} {options}")
     if missing := [table.sql_name for table in unpublished(conn, name, tables)]:
         change_schema(
-            conn, name, missing, f"ALTER PUBLICATION {name} ADD TABLE ONLY {', ONLY '.join(missing)}", deadline
+            conn, name, missing, f"ALTER PUBLICATION {name} ADD TABLE ONLY {', ONLY '.join(missing)}", timeout_s
         )
     return tables
 
@@ -105,17 +103,16 @@ def remove_all(conn: Connection, name: str, keeps_fence: bool = False, timeout_s
 
     Raises MoveError if a table stays locked. The fence is lifted and the slot is gone by then, and a new call goes on.
     """
-    deadline = time.monotonic() + timeout_s
     if not keeps_fence:
         fence.lift_fence(conn, name)
     drop_slot(conn, name)
-    change_schema(conn, name, [], f"DROP PUBLICATION IF EXISTS {name}", deadline)
+    change_schema(conn, name, [], f"DROP PUBLICATION IF EXISTS {name}", timeout_s)
     helper_tables = [table for (table,) in conn.execute(_HELPER_TABLES, [name])]
     if f"{name}.replica_identities" in helper_tables:
         for table, identity in conn.execute(_OLD_IDENTITIES.format(name=name)).fetchall():
-            change_schema(conn, name, [table], f"ALTER TABLE ONLY {table} REPLICA IDENTITY {identity}", deadline)
+            change_schema(conn, name, [table], f"ALTER TABLE ONLY {table} REPLICA IDENTITY {identity}", timeout_s)
     for table in helper_tables:
-        change_schema(conn, name, [table], f"DROP TABLE {table}", deadline)
+        change_schema(conn, name, [table], f"DROP TABLE {table}", timeout_s)
     if not keeps_fence:
-        fence.drop_triggers(conn, name, deadline)
-        change_schema(conn, name, [], f"DROP SCHEMA IF EXISTS {name} CASCADE", deadline)
+        fence.drop_triggers(conn, name, timeout_s)
+        change_schema(conn, name, [], f"DROP SCHEMA IF EXISTS {name} CASCADE", timeout_s)

@@ -111,26 +111,33 @@ _VALUES_OF = "the stored values of "
 _STORAGE = f"""
 WITH {_RELATIONS}
 SELECT '{_VALUES_OF}' || name,
-       concat(relfilenode, ' ', (SELECT sum(hashtextextended(xmin::text, attnum)) FROM pg_attribute
-                                 WHERE attrelid = relations.oid AND attnum > 0 AND NOT attisdropped))
+       concat_ws(' ', oid, relfilenode, (SELECT coalesce(sum(hashtextextended(xmin::text, attnum)), 0)
+                                         FROM pg_attribute
+                                         WHERE attrelid = relations.oid AND attnum > 0 AND NOT attisdropped))
 FROM relations WHERE relkind = 'r'"""
+# VACUUM FULL leaves both too if a column was added with a default. But it keeps the rows' versions, which ALTER TABLE
+# does not. So a row that is older than the fingerprints proves that the values have stayed.
+_TAKEN_AT = "the oldest transaction that was running"
+_OLDEST_TRANSACTION = f"SELECT '{_TAKEN_AT}', pg_snapshot_xmin(pg_current_snapshot())::xid::text"
+_HAS_KEPT_ITS_ROWS = """SELECT NOT EXISTS (SELECT FROM ONLY {table})
+    OR EXISTS (SELECT FROM ONLY {table} WHERE age(xmin) > age('{xid}'::xid))"""
 
 
 @source_errors()
 def fingerprints(conn: Connection) -> dict[str, str]:
-    """Returns a fingerprint for each object, by its description. `conn` may read from a snapshot."""
-    return dict(conn.execute(f"({_DEFINITIONS}) UNION ALL ({_STORAGE})").fetchall())
+    """Returns the fingerprints by the objects' descriptions, for `check_schema`. `conn` may read from a snapshot."""
+    return dict(conn.execute(f"({_DEFINITIONS}) UNION ALL ({_STORAGE}) UNION ALL {_OLDEST_TRANSACTION}").fetchall())
 
 
+@source_errors()
 def check_schema(conn: Connection, expected: dict[str, str]) -> None:
     """Raises SchemaChanged unless the source's schema is the one that had the `expected` fingerprints."""
     actual = fingerprints(conn)
-    if actual == expected:
-        return
+    unequal = {description for description, _ in expected.items() ^ actual.items()} - {_TAKEN_AT}
     differences = [
         difference
-        for description in sorted(expected.keys() | actual.keys())
-        if (difference := _difference(description, expected.get(description), actual.get(description)))
+        for description in sorted(unequal)
+        if (difference := _difference(conn, description, expected, actual))
     ]
     if not differences:
         return
@@ -142,17 +149,18 @@ def check_schema(conn: Connection, expected: dict[str, str]) -> None:
     )
 
 
-def _difference(description: str, expected: str | None, actual: str | None) -> str:
-    """Returns an empty text if there is none that matters."""
-    if expected == actual:
-        return ""
-    if expected is None or actual is None:
+def _difference(conn: Connection, description: str, expected: dict[str, str], actual: dict[str, str]) -> str:
+    """Describes how an unequal fingerprint differs. Returns an empty text if that does not matter."""
+    if description not in expected or description not in actual:
         if description.startswith(("the columns of ", "the owner or grants of ", _VALUES_OF)):
             return ""  # the object itself is named
-        return f"added: {description}" if expected is None else f"dropped: {description}"
-    if description.startswith(_VALUES_OF):
-        expected_file, _, expected_columns = expected.partition(" ")
-        actual_file, _, actual_columns = actual.partition(" ")
-        is_rewritten = expected_file != actual_file and expected_columns != actual_columns
-        return f"rewritten: {description}" if is_rewritten else ""
-    return f"changed: {description}"
+        return f"added: {description}" if description in actual else f"dropped: {description}"
+    if not description.startswith(_VALUES_OF):
+        return f"changed: {description}"
+    _, expected_file, expected_columns = expected[description].split()
+    oid, actual_file, actual_columns = actual[description].split()
+    if expected_file == actual_file or expected_columns == actual_columns:
+        return ""
+    [(table,)] = conn.execute("SELECT %s::oid::regclass::text", [oid]).fetchall()
+    [(has_kept_its_rows,)] = conn.execute(_HAS_KEPT_ITS_ROWS.format(table=table, xid=expected[_TAKEN_AT])).fetchall()
+    return "" if has_kept_its_rows else f"rewritten: {description}"
