@@ -77,11 +77,16 @@ def refusal(action: Action, phase: Phase) -> str:
     return f"`{action}` is not possible in the phase '{phase}', so nothing was changed. {MEANINGS[phase]}"
 
 
+def _failure(subject: str, error: Exception, phase: Phase) -> list[str]:
+    return [one_line(f"The {subject} has failed: {error}."), MEANINGS[phase]]
+
+
 class Mover:
     """Runs the move of a record, whose `source` may have a password.
 
     With the id of an `only_order`, it stands in for a mover that is not running. It then ends when that order is no
-    longer open, or at once if another mover has the lock. Otherwise it waits for the lock, and runs until the move ends.
+    longer open, or at once if another mover has the lock. Otherwise it waits for the lock, and runs until the move has
+    ended.
     """
 
     def __init__(
@@ -167,7 +172,7 @@ class _Attempt:
         self._progress = mover.reporter.progress
         self._say = mover.terminal.say
         self._verification: Verification | None = None
-        self._refreshed_for = ""  # the id of the order for which the materialized views were refreshed
+        self._prepared_for = ""  # the id of the order whose work before the pause is done
         self._has_ended = False
 
     def run(self) -> None:
@@ -298,9 +303,14 @@ class _Attempt:
 
     def _approach_cutover(self, order: Order) -> None:
         self._progress.activity = "catching up for the cutover"
-        if self._refreshed_for != order.id:
+        if self._prepared_for != order.id:
+            try:
+                fence.prepare_fence(self._control, self._name, FENCE_TIMEOUT_S)
+            except FenceBlocked as error:
+                self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
+                return
             writing.refresh_views(self._cluster, self._database)
-            self._refreshed_for = order.id
+            self._prepared_for = order.id
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
         if has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
@@ -316,7 +326,7 @@ class _Attempt:
                 raise
             self._give_writes_back_to_source()
             assert order is not None, "only the switch can fail"
-            self._answer(order, False, [one_line(f"The cutover has failed: {error}."), MEANINGS[Phase.FOLLOWING]])
+            self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
             if not isinstance(error, FenceBlocked):
                 raise
         else:
@@ -373,10 +383,10 @@ class _Attempt:
 
     def _approach_return(self, order: Order) -> None:
         self._progress.activity = "catching up for the return"
-        if self._refreshed_for != order.id:
+        if self._prepared_for != order.id:
             self._update_source()
             catalog.refresh_views(self._control)
-            self._refreshed_for = order.id
+            self._prepared_for = order.id
         started_at = time.monotonic()
         self._update_source()
         if time.monotonic() - started_at <= CLOSE_ENOUGH_S:
@@ -394,12 +404,13 @@ class _Attempt:
         except (MoveError, StoreError) as error:
             if not is_transient(error):
                 self._enter(Phase.MOVED, reopening)
-                self._answer(order, False, [one_line(f"The return has failed: {error}."), MEANINGS[Phase.MOVED]])
+                self._answer(order, False, _failure("return", error, Phase.MOVED))
             raise
         self._enter(Phase.REOPENING)
 
     def _reopen(self) -> None:
         fence.lift_fence(self._control, self._name)
+        self._confirm_return()  # the removal may have to wait for the application's readers
         self._progress.activity = "removing the move's objects from the source"
         publication.remove_all(self._control, self._name)
         self._enter(Phase.RETURNED)
@@ -408,9 +419,12 @@ class _Attempt:
         if self._order(Action.ABANDON):
             self._enter(Phase.ABANDONING)
             return
+        self._confirm_return()
+        self._has_ended = True
+
+    def _confirm_return(self) -> None:
         if order := self._order(Action.BACK):
             self._answer(order, True, ["The source takes the writes again, and has every commit of the store."])
-        self._has_ended = True
 
     # -- the ends
 
