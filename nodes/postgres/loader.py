@@ -127,19 +127,20 @@ def copy_in(
     names: dict[int, str] | None = None,
     runs_code: bool = False,
     enter_sql: str = "",
+    analyses: bool = True,
 ) -> tuple[str, bytes]:
     """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table
     itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`.
 
     If an index or a generated column `runs_code`, that runs as the table's owner. A COPY that also computes defaults
-    needs `enter_sql`, and a role that may insert."""
+    needs `enter_sql`, and a role that may insert. A caller that only reads all rows back needs no `analyses`."""
     if names is None:
         names = {position: table.columns[position].name for position in table.loaded_columns}
     sql_name = sql_name or table.sql_name
     printed = [_printed(table.columns[position].type, [row[position] for row in rows]) for position in names]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
-    analyze = f"; {analyze_sql(sql_name)}" if len(rows) > ANALYSED_ROWS else ""
+    analyze = f"; {analyze_sql(sql_name)}" if analyses and len(rows) > ANALYSED_ROWS else ""
     script = f"COPY {sql_name}{column_list} FROM STDIN"
     if enter_sql:
         script = f"{enter_sql}; {script}; SET LOCAL ROLE NONE; SET LOCAL search_path TO DEFAULT"

@@ -396,6 +396,9 @@ class PlanKind(StrEnum):
     RESTORE = "restore"  # inserts the saved rows of a backup
     JUDGE_UNDO = "judge undo"  # these two are the statements of txstore/protocol/undo.py
     UNDO = "undo"
+    MOVE_ROWS = "move rows"  # these three are the statements of txstore/protocol/moved_rows.py
+    CLEAR_ROWS = "clear rows"
+    SET_SEQUENCES = "set sequences"
 
 
 class ExplainFormat(StrEnum):

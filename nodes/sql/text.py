@@ -45,7 +45,7 @@ class ParameterStyle(IntEnum):
     NUMBERED = 0  # $1
     QUESTION_MARKS = 1  # ?
     NAMED = 2  # :name
-    SAVED_ROWS = 3  # the parameter of a restore or an undo holds rows as a backup has them
+    SAVED_ROWS = 3  # the parameters of a restore, an undo or a move hold encoded rows
 
 
 class TextKind(Enum):

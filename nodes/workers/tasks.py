@@ -33,6 +33,7 @@ from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
 from nodes.postgres.execution import evaluation
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.execution.moving import ClearRows, DescribeRemoved, MoveRows
 from nodes.postgres.execution.restoring import RestoreRows
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.postgres.execution.undoing import FindRivals, JudgeRows, UndoRows
@@ -51,6 +52,7 @@ from nodes.sql.gather.steps import (
     SameRows,
     TakeTopN,
 )
+from nodes.sql.moving import MatchRows, RowSearch
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import EntryKind, ShardRows
 from nodes.sql.undo import CountQuery, CountRows, LocateChanged
@@ -129,7 +131,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
-        | UndoRows
+        | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows
     )  # fmt: skip
 
 

@@ -44,6 +44,7 @@ from nodes.gateway.execution.effects import (
 )
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
+from nodes.gateway.execution.moving import MoveExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
@@ -66,6 +67,9 @@ _OWN_EXECUTORS: dict[PlanKind, type[GatherExecutor]] = {
     PlanKind.RESTORE: RestoreExecutor,
     PlanKind.JUDGE_UNDO: UndoExecutor,
     PlanKind.UNDO: UndoExecutor,
+    PlanKind.MOVE_ROWS: MoveExecutor,
+    PlanKind.CLEAR_ROWS: MoveExecutor,
+    PlanKind.SET_SEQUENCES: MoveExecutor,
 }
 
 T = TypeVar("T")

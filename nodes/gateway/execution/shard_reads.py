@@ -27,6 +27,7 @@ from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
+from nodes.sql.moving import RowSearch
 from nodes.sql.plan import BoundStatement, IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, LockMode, ShardRows, TableDef
 from nodes.sql.shard_map import ShardMap
@@ -414,7 +415,7 @@ class ShardReads:
 class TableScan:
     """Reads all rows that `read` describes, in pages of about SCAN_BYTES and at most `max_rows` on each shard."""
 
-    def __init__(self, reads: ShardReads, read: PlanRead | CountQuery, max_rows: int) -> None:
+    def __init__(self, reads: ShardReads, read: PlanRead | CountQuery | RowSearch, max_rows: int) -> None:
         self._reads = reads
         self._read = read
         self._pages = TablePages(read.stored.table, (0, *read.context.shards.live), max_rows)

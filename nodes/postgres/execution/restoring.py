@@ -7,6 +7,7 @@ what a backup of version 0.4.0 lacks. The latter may run users' code, which can 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import msgspec
@@ -49,7 +50,7 @@ class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
         if current is None or (current.id, current.version) != (table.id, table.version):
             return GatherResult(is_stale=True)
         saved = msgspec.msgpack.decode(self.gathered.values[0], type=SavedRows)
-        names = _positions(table, saved.columns)
+        names = positions_of(table, saved.columns)
         rows = self._parse(table, list(names), saved)
         # PostgreSQL is needed only if the backup lacks a column, or lacks keys that must be computed.
         unsaved = [index for index in stored.indexes if index.local_name not in saved.index_keys]
@@ -83,7 +84,7 @@ class RestoreRows(msgspec.Struct, array_like=True, tag="restore"):
         return rows
 
 
-def _positions(table: TableDef, columns: list[str]) -> dict[int, str]:
+def positions_of(table: TableDef, columns: Sequence[str]) -> dict[int, str]:
     """Maps the positions of these columns in the table to their names. Raises BadRequest if one does not exist."""
     by_name = {table.columns[at].name: at for at in table.visible}
     if missing := set(columns) - by_name.keys():

@@ -65,7 +65,7 @@ JOIN pg_operator ON pg_operator.oid = coalesce(
 WHERE indexrelid = {oid}"""
 
 
-class _Scratch:
+class ScratchTable:
     """The statement's table in the embedded database. Rows can be added to it while it is `opened`."""
 
     def __init__(self, database: EmbeddedDatabase, gathered: GatherStatement) -> None:
@@ -136,6 +136,21 @@ class _Scratch:
             return with_plain_keys(some_rows, index_defs)
         with self.opened(some_rows):
             return list(self.add(some_rows, index_defs).values())
+
+    def inserted(self, new_rows: list[Row], positions: list[int], index_defs: Sequence[TableDef]) -> list[FetchedRow]:
+        """Returns what an INSERT of the values at these positions would store, with the rows' keys in the indexes.
+
+        The rows come in any order, and without hidden keys. Raises NotSupported for a value that an INSERT refuses.
+        """
+        table = self.table
+        connection = self._database.connection
+        loader.refuse_new_names(self._database.entries, table, new_rows, [])
+        names = {at: table.columns[at].name for at in positions}
+        copy, data = loader.copy_in(table, new_rows, names=names, analyses=False)
+        with self.opened(new_rows):
+            (result,) = connection.run(f"{copy}; {loader.select_all_sql(table, index_defs)}", [data])
+            loader.refuse_unreadable(connection, table)
+        return loader.parse_rows(result, table, index_defs, set())
 
     def compute(self, some_rows: list[Row], positions: list[int]) -> None:
         """Gives the rows their defaults or generated values at these positions. Raises what the expressions raise."""
@@ -217,7 +232,8 @@ class _Scratch:
         return [(old[first], present[second]) for first, second in pairs if old[first] != present[second]]
 
 
-def _is_stale(database: EmbeddedDatabase, gathered: GatherStatement) -> bool:
+def is_stale(database: EmbeddedDatabase, gathered: GatherStatement) -> bool:
+    """Returns whether the statement's table has changed since it was planned."""
     table = gathered.plan.tables[0].table
     current = database.entries.table(table.name)
     return current is None or (current.id, current.version) != (table.id, table.version)
@@ -267,9 +283,9 @@ class JudgeRows(msgspec.Struct, array_like=True, tag="judge"):
         return with_database(evaluator, 0, self._judge, NO_LAYER, self.gathered.plan.context)
 
     def _judge(self, database: EmbeddedDatabase) -> Judgement | Draws | None:
-        if _is_stale(database, self.gathered):
+        if is_stale(database, self.gathered):
             return None
-        scratch = _Scratch(database, self.gathered)
+        scratch = ScratchTable(database, self.gathered)
         table = scratch.table
         changed = parameter_of(self.gathered)
         all_changes = changes_of(table, changed)
@@ -323,7 +339,7 @@ class _AddedColumns:
     `generate` return an obstacle for each row that cannot get its values, by the row's key.
     """
 
-    def __init__(self, scratch: _Scratch, seen: list[int]) -> None:
+    def __init__(self, scratch: ScratchTable, seen: list[int]) -> None:
         self._scratch = scratch
         self._table = table = scratch.table
         self.positions = sorted(set(table.visible) - set(seen))
@@ -451,7 +467,7 @@ class _DeltaFinder:
                 _, lost = self._add(id, KeyKind.PARENT, _references(parent, self._old), _references(parent, self._new))
                 self._count(id, KeyKind.CHILD, child, lost)
 
-    def add_unique_indexes(self, scratch: _Scratch) -> None:
+    def add_unique_indexes(self, scratch: ScratchTable) -> None:
         """A value that comes back must be free."""
         table = self._stored.table
         index_defs = self._stored.indexes
@@ -530,14 +546,14 @@ class FindRivals(msgspec.Struct, array_like=True, tag="rivals"):
         return with_database(evaluator, 0, self._find, NO_LAYER, self.gathered.plan.context)
 
     def _find(self, database: EmbeddedDatabase) -> bytes | None:
-        if _is_stale(database, self.gathered):
+        if is_stale(database, self.gathered):
             return None
         table = self.gathered.plan.tables[0].table
         completed = msgspec.msgpack.decode(self.old_rows, type=dict[int, RowChange])
         searched = changes_of(table, ChangedRows(table.id, [], list(completed.values())))
         numbers = {change.key: number for number, change in zip(completed, searched, strict=True)}
         old_rows = [change.before or [] for change in searched]
-        pairs = _Scratch(database, self.gathered).rivals(self.index, old_rows, rows.unpack(table, self.present))
+        pairs = ScratchTable(database, self.gathered).rivals(self.index, old_rows, rows.unpack(table, self.present))
         id = self.index.id
         deltas = [
             KeyDelta(numbers[old], id, KeyKind.RIVAL, versions.identity(list(rival)), True) for old, rival in pairs
@@ -560,11 +576,11 @@ class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
         return with_database(evaluator, 0, self._undo, NO_LAYER, self.gathered.plan.context)
 
     def _undo(self, database: EmbeddedDatabase) -> GatherResult | None:
-        if _is_stale(database, self.gathered):
+        if is_stale(database, self.gathered):
             return None
         plan = self.gathered.plan
         stored = plan.tables[0]
-        scratch = _Scratch(database, self.gathered)
+        scratch = ScratchTable(database, self.gathered)
         all_changes = changes_of(stored.table, parameter_of(self.gathered))
         removed = scratch.with_keys([change.after for change in all_changes if change.after is not None])
         added = scratch.with_keys([change.before for change in all_changes if change.before is not None])

@@ -22,6 +22,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+import msgspec
+
 from nodes.postgres.catalog.bodies import adapted_block
 from nodes.postgres.catalog.broken import naming_broken
 from nodes.postgres.catalog.database import EmbeddedDatabase, type_id
@@ -53,12 +55,22 @@ from nodes.sql.prepare import PlanKey
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import Scope, Untranslatable
 from nodes.sql.pushdown.planner import KINDS, is_checked_by_postgres, may_exceed_page, plan_pushdown
-from nodes.sql.schema import BYTEA, CATALOG_TABLE, EntryKind, ForeignKeyDef, IndexDef, MaterializedViewDef, TableDef
+from nodes.sql.schema import (
+    BYTEA,
+    CATALOG_TABLE,
+    INT,
+    EntryKind,
+    ForeignKeyDef,
+    IndexDef,
+    MaterializedViewDef,
+    TableDef,
+)
 from nodes.sql.text import ParameterStyle, TextKind
 from nodes.sql.tree import CmdType, Node, ParamKind, RTEKind
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.lexer import tokenize
+from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
 from txstore.protocol.versions import RESTORE_ROWS
@@ -75,7 +87,14 @@ _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 # These fields may have the id of a collation, or of a part of an extension.
 _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
-_SAVED_ROWS_KINDS = {RESTORE_ROWS: PlanKind.RESTORE, JUDGE_UNDO: PlanKind.JUDGE_UNDO, UNDO_ROWS: PlanKind.UNDO}
+# These statements have the name of a table after their prefix. Each has its kind, and the types of its parameters.
+_SAVED_ROWS_KINDS = {
+    RESTORE_ROWS: (PlanKind.RESTORE, [BYTEA]),
+    JUDGE_UNDO: (PlanKind.JUDGE_UNDO, [BYTEA]),
+    UNDO_ROWS: (PlanKind.UNDO, [BYTEA]),
+    MOVE_ROWS: (PlanKind.MOVE_ROWS, [BYTEA, BYTEA]),
+    CLEAR_ROWS: (PlanKind.CLEAR_ROWS, [INT]),
+}
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
 _CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
 _CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
@@ -213,18 +232,20 @@ def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]
 
 def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
     """Returns the plan that writes a backup's rows into a table (execution/restoring.py), or one of an undo
-    (execution/undoing.py). PostgreSQL must not plan these, because it could call the function of a default.
+    (execution/undoing.py) or a move (execution/moving.py). PostgreSQL must not plan these, because it could call the
+    function of a default.
     """
+    if sql.startswith(SET_SEQUENCES):
+        return _plan_set_sequences(database, sql)
     entries = database.entries
     prefix = next((prefix for prefix in _SAVED_ROWS_KINDS if sql.startswith(prefix)), RESTORE_ROWS)
-    kind = _SAVED_ROWS_KINDS[prefix]
+    kind, parameters = _SAVED_ROWS_KINDS[prefix]
     name = sql.removeprefix(prefix)
-    table = entries.table(entries.namespace + name)
-    if table is None or table.kind != EntryKind.TABLE:
-        raise BadRequest(f'relation "{name:.200}" does not exist', sqlstate="42P01")
-    foreign_keys = [] if kind == PlanKind.RESTORE else entries.foreign_keys(table)  # a restore adds them afterwards
+    table = _relation_named(entries, name, EntryKind.TABLE)
+    # A restore adds the foreign keys afterwards, and the source of a move has checked them.
+    foreign_keys = entries.foreign_keys(table) if kind in (PlanKind.JUDGE_UNDO, PlanKind.UNDO) else []
     names = list(dict.fromkeys([table.name, *[related for key in foreign_keys for related in key.depends_on[:2]]]))
-    plan = Plan(kind, sql, [BYTEA], changed=[] if kind == PlanKind.JUDGE_UNDO else [table.name])
+    plan = Plan(kind, sql, list(parameters), changed=[] if kind == PlanKind.JUDGE_UNDO else [table.name])
     plan.gathered = gathered = GatherPlan(sql, plan.parameters, [], written=[0], context=database.context)
     for used in [entries.by_name[used_name] for used_name in names]:
         plan.entries.append((used.name, used.id, used.version))
@@ -234,6 +255,27 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
         gathered.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
     _add_name_dependencies(entries, plan, set(), {"": kind})
     return plan
+
+
+def _plan_set_sequences(database: EmbeddedDatabase, sql: str) -> Plan:
+    """Returns the plan of a SET_SEQUENCES, which has the sequences in place of tables."""
+    entries = database.entries
+    names = msgspec.json.decode(sql.removeprefix(SET_SEQUENCES), type=list[str])
+    sequences = [_relation_named(entries, name, EntryKind.SEQUENCE) for name in names]
+    plan = Plan(PlanKind.SET_SEQUENCES, SET_SEQUENCES.strip(), [BYTEA], changed=[entry.name for entry in sequences])
+    plan.entries = [(entry.name, entry.id, entry.version) for entry in sequences]
+    plan.gathered = GatherPlan(plan.text, plan.parameters, [], context=database.context)
+    plan.gathered.tables = [IndexedTable(without_ddl(entry)) for entry in sequences]
+    _add_name_dependencies(entries, plan, set(), {"": plan.kind})
+    return plan
+
+
+def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
+    """Returns the entry of this kind that has the name within the current database. Raises BadRequest."""
+    entry = entries.table(entries.namespace + name)
+    if entry is None or entry.kind != kind:
+        raise BadRequest(f'relation "{name:.200}" does not exist', sqlstate="42P01")
+    return entry
 
 
 def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:

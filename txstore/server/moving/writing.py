@@ -1,0 +1,297 @@
+"""Writes the source's rows, changes and sequences into the store (txstore/protocol/moved_rows.py).
+
+The source has already run its triggers, cascades and checks, so none of them runs here, and the tables do not depend on
+each other. A statement has the *net effect* of some consecutive changes of one table: it deletes the rows that they
+have replaced, and then inserts the last version of each new row.
+
+*Invariant*: changes are only ever split between two of them, never by key. PostgreSQL checks a unique index after each
+row, so no statement leaves a duplicate, even if rows exchange their values. The store enforces no deferrable index
+here.
+
+All functions raise a StoreError if the store does not answer, or if the guard fails. They raise MoveError for a row
+that the store cannot hold.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import groupby
+from typing import NamedTuple, TypeVar
+from uuid import uuid4
+
+import msgspec
+from msgspec.structs import replace
+
+from txstore.client import Cluster, Transaction
+from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
+from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES, AddedRows, KeptValues, RemovedRows, Texts
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import Request, Result, Statement, Value
+from txstore.server.backups import schema
+from txstore.server.moving.access import find_database, mover_statement
+from txstore.server.moving.changes import Change, Row, SequenceValue, Table, Truncate
+from txstore.server.moving.errors import Diverged, MoveError
+
+TIMEOUT_MS = 120_000
+REFRESH_TIMEOUT_MS = 6 * 3_600_000  # no transaction may take longer
+BATCH_CHANGES = 1_000  # a shard looks up this many keys at once, and a request may have this many statements
+BATCHES_IN_FLIGHT = 3  # of one table; a worker converts one while the shards write another and commit a third
+CLEARED_ROWS = 4_000  # by one statement
+MAX_CLEARED_TABLES = 100  # by one request
+SEQUENCES_PER_STATEMENT = 200
+_SAVEPOINT = "moving"
+_SIZE_ERRORS = (TooLarge.sqlstate, "53200")  # the latter is out_of_memory
+_VALUE_ERRORS = ("0A", "22", "P0")  # the SQLSTATE classes of unsupported features, bad data and raised exceptions
+
+T = TypeVar("T")
+
+
+# -- following
+
+
+def apply_changes(txn: Transaction, database: str, changes: list[Change | Truncate]) -> None:
+    """Writes the changes as if one followed the other. One transaction may call this many times.
+
+    Raises Diverged if a changed row is missing, or a new one is a duplicate. After any error, the caller must roll back.
+    """
+    truncated: dict[Table, None] = {}
+    by_table: dict[Table, list[Change]] = {}
+    for change in changes:
+        if isinstance(change, Change):
+            by_table.setdefault(change.table, []).extend(_parts_of(change))
+            continue
+        for table in change.tables:
+            truncated[table] = None
+            by_table.pop(table, None)
+    _clear(txn.submit, database, list(truncated))
+    ordered = [change for table_changes in by_table.values() for change in table_changes]
+    for batch in _batches(ordered, _size_of_change, BATCH_CHANGES):
+        _apply_batch(txn, database, batch)
+
+
+def _parts_of(change: Change) -> list[Change]:
+    """Splits an update in a table without a key, because one request may have no room for both versions of its row."""
+    table, old, new = change
+    if table.key or old is None or new is None:
+        return [change]
+    return [Change(table, old, None), Change(table, None, old | new)]
+
+
+def _apply_batch(txn: Transaction, database: str, changes: list[Change]) -> None:
+    """Writes changes that are grouped by table, or else their two halves if they are too large.
+
+    Only the store knows how large the replaced rows and the index entries are.
+    """
+    effects = [_NetEffect(table, of_table) for table, of_table in groupby(changes, lambda change: change.table)]
+    txn.savepoint(_SAVEPOINT)
+    try:
+        txn.submit([effect.statement(database) for effect in effects])
+    except StoreError as error:
+        table = effects[max(0, error.info.statement)].table
+        if isinstance(error, ExpectationFailed | ConstraintViolation):
+            raise _divergence(table, error) from error
+        if len(changes) == 1 or error.info.sqlstate not in _SIZE_ERRORS:
+            _refuse_bad_row(table, error)
+            raise
+        txn.rollback_to(_SAVEPOINT)
+        middle = len(changes) // 2
+        _apply_batch(txn, database, changes[:middle])
+        _apply_batch(txn, database, changes[middle:])
+
+
+class _NewRow(NamedTuple):
+    """The last version of a row. It gets the `values` that it lacks from the removed row with the number `origin`."""
+
+    values: Row
+    origin: int | None
+
+
+class _NetEffect:
+    """The rows that consecutive changes of one `table` remove and add in the end."""
+
+    def __init__(self, table: Table, changes: Iterable[Change]) -> None:
+        self.table = table
+        self._identifying = table.key or table.columns
+        self._removed: list[Texts] = []
+        self._added: dict[Texts, list[_NewRow]] = {}  # a table without a key may have the same row several times
+        for change in changes:
+            previous = _NewRow({}, None) if change.old is None else self._take(change.old)
+            if change.new is not None:
+                values = previous.values | change.new
+                self._added.setdefault(self._identity(values), []).append(_NewRow(values, previous.origin))
+
+    def _identity(self, row: Row) -> Texts:
+        return tuple([row[name] for name in self._identifying])
+
+    def _take(self, old: Row) -> _NewRow:
+        """Takes a row away from the added ones, or else from the table. Returns what is known of it."""
+        identity = self._identity(old)
+        if added := self._added.get(identity):
+            return added.pop()
+        self._removed.append(identity)
+        return _NewRow(dict(zip(self._identifying, identity, strict=True)), len(self._removed) - 1)
+
+    def statement(self, database: str) -> Statement:
+        columns = self.table.columns
+        added = AddedRows(columns, [])
+        for same_rows in self._added.values():
+            for values, origin in same_rows:
+                if lacking := [place for place, name in enumerate(columns) if name not in values]:
+                    assert origin is not None, "only an update may lack columns"
+                    added.kept.append(KeptValues(len(added.rows), origin, lacking))
+                added.rows.append([values.get(name) for name in columns])
+        removed = RemovedRows(self._identifying, self._removed, has_key=bool(self.table.key))
+        return _move_statement(database, self.table, removed if removed.rows else None, added)
+
+
+# -- copying
+
+
+def load_rows(
+    cluster: Cluster,
+    database: str,
+    table: Table,
+    rows: Iterable[list[str | None]],
+    guard: Statement,
+    progress: Callable[[int], None],
+) -> int:
+    """Inserts rows that have the values of `table.columns`, in many transactions. Returns their number.
+
+    It calls `progress` in the caller's thread, with the number of rows that are committed so far. Before it raises an
+    error, it waits for the batches in flight. Raises Diverged if the table has one of the rows already.
+    """
+    count = 0
+    in_flight: deque[Future[int]] = deque()
+    with ThreadPoolExecutor(BATCHES_IN_FLIGHT, "load rows") as threads:
+        for batch in _batches(rows, _size_of, BATCH_ROWS):
+            if len(in_flight) == BATCHES_IN_FLIGHT:
+                count += in_flight.popleft().result()
+                progress(count)
+            in_flight.append(threads.submit(_load_batch, cluster, database, table, list(batch), guard))
+        for loading in in_flight:
+            count += loading.result()
+            progress(count)
+    return count
+
+
+def _load_batch(cluster: Cluster, database: str, table: Table, rows: list[Texts], guard: Statement) -> int:
+    """Commits the rows, or else their two halves if they are too large with their index entries. Returns their number."""
+    try:
+        _commit(cluster, guard, [_move_statement(database, table, None, AddedRows(table.columns, rows))])
+    except ConstraintViolation as error:
+        raise _divergence(table, error) from error
+    except StoreError as error:
+        if len(rows) == 1 or error.info.sqlstate not in _SIZE_ERRORS:
+            _refuse_bad_row(table, error)
+            raise
+        middle = len(rows) // 2
+        _load_batch(cluster, database, table, rows[:middle], guard)
+        _load_batch(cluster, database, table, rows[middle:], guard)
+    return len(rows)
+
+
+def empty_table(cluster: Cluster, database: str, table: Table, guard: Statement) -> None:
+    """Deletes all rows of the table, in many transactions. Other tables keep the rows that refer to them."""
+    _clear(lambda statements: _commit(cluster, guard, statements), database, [table])
+
+
+def _clear(submit: Callable[[list[Statement]], list[Result]], database: str, tables: list[Table]) -> None:
+    """Deletes all rows of the tables, page by page.
+
+    A TRUNCATE would fire triggers, and would refuse a table without those that refer to it.
+    """
+    for start in range(0, len(tables), MAX_CLEARED_TABLES):
+        names = [_name_in_catalog(table) for table in tables[start : start + MAX_CLEARED_TABLES]]
+        while names:
+            results = submit([_statement(database, CLEAR_ROWS + name, [CLEARED_ROWS]) for name in names])
+            names = [name for name, result in zip(names, results, strict=True) if result.row_count]
+
+
+# -- cutting over
+
+
+def set_sequences(cluster: Cluster, database: str, values: list[SequenceValue], guard: Statement) -> None:
+    """Gives the sequences these states, in one transaction. The next value on every node follows from them."""
+    statements = []
+    for start in range(0, len(values), SEQUENCES_PER_STATEMENT):
+        part = values[start : start + SEQUENCES_PER_STATEMENT]
+        names = msgspec.json.encode([_name_in_catalog(value) for value in part]).decode()
+        states = msgspec.msgpack.encode([(value.last_value, value.is_called) for value in part])
+        statements.append(_statement(database, SET_SEQUENCES + names, [states]))
+    _commit(cluster, guard, statements)
+
+
+def refresh_views(cluster: Cluster, database: str) -> None:
+    """Refreshes all materialized views of the database, each after those that it reads, and in its own transaction."""
+    info = find_database(cluster, database)
+    if info is None:
+        raise MoveError(f"the database {database} no longer exists in the store. Run `txstore move abandon`")
+    objects = [obj for obj in cluster.definitions(TIMEOUT_MS / 1000) if namespace_of(obj.name) == info.namespace]
+    for view in filter(schema.is_materialized, schema.in_dependency_order(objects)):
+        refresh = mover_statement(database, f"REFRESH MATERIALIZED VIEW {view.sql_name}")
+        cluster.submit(Request([refresh], REFRESH_TIMEOUT_MS, key=str(uuid4())))
+
+
+# -- statements
+
+
+def _move_statement(database: str, table: Table, removed: RemovedRows | None, added: AddedRows) -> Statement:
+    params = [b"" if removed is None else msgspec.msgpack.encode(removed), msgspec.msgpack.encode(added)]
+    return _statement(database, MOVE_ROWS + _name_in_catalog(table), params)
+
+
+def _statement(database: str, sql: str, params: list[Value]) -> Statement:
+    return replace(mover_statement(database, sql, params), is_restore=True)
+
+
+def _name_in_catalog(relation: Table | SequenceValue) -> str:
+    return relation.name if relation.schema == "public" else f"{relation.schema}.{relation.name}"
+
+
+def _commit(cluster: Cluster, guard: Statement, statements: list[Statement]) -> list[Result]:
+    """Runs the statements in one transaction with the guard, and returns their results."""
+    return cluster.submit(Request([guard, *statements], TIMEOUT_MS, key=str(uuid4()))).results[1:]
+
+
+def _batches(items: Iterable[T], size_of: Callable[[T], int], max_count: int) -> Iterator[list[T]]:
+    """Groups the items into batches of at most `max_count` and BATCH_BYTES. A larger item stands alone."""
+    batch: list[T] = []
+    total = 0
+    for item in items:
+        size = size_of(item)
+        if batch and (len(batch) == max_count or total + size > BATCH_BYTES):
+            yield batch
+            batch = []
+            total = 0
+        batch.append(item)
+        total += size
+    if batch:
+        yield batch
+
+
+def _size_of(texts: Iterable[str | None]) -> int:
+    return sum(map(len, filter(None, texts)))
+
+
+def _size_of_change(change: Change) -> int:
+    return sum([_size_of(row.values()) for row in (change.old, change.new) if row is not None])
+
+
+def _divergence(table: Table, error: StoreError) -> Diverged:
+    return Diverged(
+        f"the store's copy of {table} does not fit the source's rows: {error.info.message}. This change was not "
+        "applied. Run `txstore move abandon`, and start again"
+    )
+
+
+def _refuse_bad_row(table: Table, error: StoreError) -> None:
+    """Raises MoveError if the values of a row have caused the error, so that another attempt cannot help."""
+    is_bad_value = isinstance(error, BadRequest) and error.info.sqlstate.startswith(_VALUE_ERRORS)
+    if is_bad_value or error.info.sqlstate == TooLarge.sqlstate:
+        raise MoveError(
+            f"the store cannot hold a row of {table}: {error.info.message}. The row was not written. Correct it at the "
+            "source, run `txstore move abandon`, and start again"
+        ) from error
