@@ -40,7 +40,7 @@ class MoveExecutor(GatherExecutor):
         return await self._write_rows(MoveRows(self._context, self._gathered, matches, self._gateway.statements.seed()))
 
     async def _find(self, search: RowSearch) -> list[Matches]:
-        """Reads candidates until each wanted row has its match, or none are left. Raises TooLarge for too many bytes."""
+        """Reads candidates until each wanted row has its match, or none are left. Raises TooLarge."""
         scan = TableScan(self._reads, search, self._context.max_rows)
         pages: list[Matches] = []
         matched: list[int] = []

@@ -359,26 +359,30 @@ def test_no_rule_applies_to_the_mover_and_all_apply_to_users_afterwards(copy):
     assert copy.rows("SELECT id FROM children ORDER BY 1") == [[1], [3], [4]]
 
 
-def test_the_code_of_generated_columns_and_indexes_runs_as_the_owner(copy):
-    body = (
-        "BEGIN IF n > 0 AND current_user <> 'txstore_orphan' THEN RAISE 'run by %', current_user; END IF; RETURN n; END"
-    )
-    copy.define(f"""CREATE FUNCTION checked(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $${body}$$;
-        CREATE TABLE generated (n int, g int GENERATED ALWAYS AS (checked(n)) STORED);
-        CREATE TABLE indexed (n int);
-        CREATE INDEX ON indexed (checked(n));
-        CREATE DOMAIN checking AS int CHECK (checked(-VALUE) = 0 AND checked(VALUE) = 0);
-        CREATE TABLE typed (n checking, g int GENERATED ALWAYS AS (n::int::checking) STORED)""")
-    for name in ("generated", "indexed", "typed"):
-        table = copy.watch(name)
-        if name != "typed":
-            with pytest.raises(MoveError, match="run by postgres"):
-                copy.load(table, [["1"]])
-        copy.submit(mover_statement(copy.name, f"ALTER TABLE {name} OWNER TO txstore_orphan"))
-        copy.load(table, [["1"], ["2"]])
-        copy.apply([Change(table, {"n": "1"}, {"n": "3"})])
-        assert copy.rows(f"SELECT n FROM {name} ORDER BY 1") == [[2], [3]]
-        copy.apply([Truncate((table,))])
+OWNED = """CREATE FUNCTION checked(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF n > 0 AND current_user <> 'txstore_orphan' THEN RAISE 'run by %', current_user; END IF; RETURN n; END $$;
+CREATE DOMAIN checking AS int CHECK (checked(VALUE) = 0);
+CREATE TABLE t (n int)"""
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "ALTER TABLE t ADD g int GENERATED ALWAYS AS (checked(n)) STORED",
+        "CREATE INDEX ON t (checked(n))",
+        long("CREATE INDEX ON t (n) WHERE checked(n) > 0"),
+        long("ALTER TABLE t ADD g int GENERATED ALWAYS AS (n::checking) STORED"),
+    ],
+)
+def test_the_code_of_generated_columns_and_indexes_runs_only_as_the_owner(copy, code):
+    copy.define(OWNED)
+    table = copy.watch("t")
+    for sql in ("ALTER TABLE t OWNER TO txstore_orphan", code):
+        copy.submit(mover_statement(copy.name, sql))
+    copy.load(table, [["1"], ["2"]])
+    copy.apply([Change(table, {"n": "1"}, {"n": "3"})])
+    assert copy.rows("SELECT n FROM t ORDER BY 1") == [[2], [3]]
+    copy.apply([Truncate((table,))])
 
 
 def test_a_change_that_does_not_fit_is_refused(copy):

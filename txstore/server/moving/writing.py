@@ -55,7 +55,7 @@ T = TypeVar("T")
 def apply_changes(txn: Transaction, database: str, changes: list[Change | Truncate]) -> None:
     """Writes the changes as if one followed the other. One transaction may call this many times.
 
-    Raises Diverged if a changed row is missing, or a new one is a duplicate. After any error, the caller must roll back.
+    Raises Diverged if a changed row is missing, or a new one is a duplicate. A rollback must follow any error.
     """
     truncated: dict[Table, None] = {}
     by_table: dict[Table, list[Change]] = {}
@@ -178,7 +178,7 @@ def load_rows(
 
 
 def _load_batch(cluster: Cluster, database: str, table: Table, rows: list[Texts], guard: Statement) -> int:
-    """Commits the rows, or else their two halves if they are too large with their index entries. Returns their number."""
+    """Commits the rows, or their two halves if they are too large with their index entries. Returns their number."""
     try:
         _commit(cluster, guard, [_move_statement(database, table, None, AddedRows(table.columns, rows))])
     except ConstraintViolation as error:
