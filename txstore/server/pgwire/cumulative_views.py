@@ -7,7 +7,6 @@ So this server keeps sums of its own, and adds what each node has counted since 
 role may see.
 """
 
-import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable
@@ -31,6 +30,7 @@ from txstore.protocol.totals import (
 )
 from txstore.server.pgwire.admin_client import TIMEOUT_S
 from txstore.server.pgwire.links import Links
+from txstore.server.pgwire.shared_collection import SharedCollection
 
 Row = dict[str, object]
 
@@ -108,23 +108,17 @@ class ClusterTotals:
 
 
 class CumulativeViews:
-    """Answers the sessions of this SQL server that read or reset the totals. The methods raise StoreError.
-
-    Answers must be added in their order, so only one collection runs at a time. Those who ask meanwhile share the next.
-    """
+    """Answers the sessions of this SQL server that read or reset the totals. The methods raise StoreError."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
         self._totals = ClusterTotals()
         self._databases: dict[str, str] = {}  # the names, by namespace
-        self._collecting = asyncio.Lock()
-        self._next: asyncio.Task[list[int]] | None = None  # the collection that has not begun yet
+        self._update = SharedCollection(self._collect)  # it also keeps the nodes' answers in their order
 
     async def answer(self, question: ReadClusterRows) -> ClusterRows:
         """Returns the wanted set, which is one of CUMULATIVE_SETS."""
-        if self._next is None:
-            self._next = asyncio.create_task(self._collect())
-        silent = await asyncio.shield(self._next)
+        silent = await self._update.result()
         totals = self._totals
         if question.wanted == RowSet.DATABASES:
             rows = [_database_row(name, namespace, totals) for namespace, name in self._databases.items()]
@@ -147,15 +141,13 @@ class CumulativeViews:
 
     async def _collect(self) -> list[int]:
         """Brings the sums up to date, and returns the nodes that did not answer."""
-        async with self._collecting:
-            self._next = None
-            workload = await self._links.client.totals(TIMEOUT_S)
-            # The databases are listed second, so that the counts of a new one are not taken for those of a dropped one.
-            databases = await self._links.client.databases(timeout=TIMEOUT_S)
-            self._databases = {info.namespace: info.name for info in databases}
-            self._totals.add(workload.totals)
-            self._totals.keep_only(self._databases)
-            return workload.unreachable
+        workload = await self._links.client.totals(TIMEOUT_S)
+        # The databases are listed second, so that the counts of a new one are not taken for those of a dropped one.
+        databases = await self._links.client.databases(timeout=TIMEOUT_S)
+        self._databases = {info.namespace: info.name for info in databases}
+        self._totals.add(workload.totals)
+        self._totals.keep_only(self._databases)
+        return workload.unreachable
 
 
 def _database_row(name: str, namespace: str, totals: ClusterTotals) -> Row:

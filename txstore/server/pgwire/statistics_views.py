@@ -26,6 +26,7 @@ from txstore.protocol.workload import TableLock, TxnLocks
 from txstore.server.pgwire import activity, admin_client
 from txstore.server.pgwire.admin_client import ACTIVE, TIMEOUT_S, AdminCommand, Connection
 from txstore.server.pgwire.links import Links
+from txstore.server.pgwire.shared_collection import SharedCollection
 
 Row = dict[str, object]
 
@@ -59,28 +60,20 @@ class ClusterActivity:
 
 
 class StatisticsViews:
-    """Answers the sessions of this SQL server that need rows for a statistics view.
-
-    Any user may ask, so only one collection runs at a time. Those who ask meanwhile share the next one.
-    """
+    """Answers the sessions of this SQL server that need rows for a statistics view."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
-        self._collecting = asyncio.Lock()
-        self._next: asyncio.Task[ClusterActivity] | None = None  # the collection that has not begun yet
+        self._activity = SharedCollection(self._collect)
 
     async def answer(self, question: ReadClusterRows) -> ClusterRows:
         """Returns the wanted set, and those that must fit it. Raises TooLarge."""
-        if self._next is None:
-            self._next = asyncio.create_task(self._collect())
-        return rows_of(await asyncio.shield(self._next), question.wanted, question.visible_roles)
+        return rows_of(await self._activity.result(), question.wanted, question.visible_roles)
 
     async def _collect(self) -> ClusterActivity:
-        async with self._collecting:
-            self._next = None
-            cluster = ClusterActivity()
-            await asyncio.gather(self._add_connections(cluster), self._add_locks(cluster))
-            return cluster
+        cluster = ClusterActivity()
+        await asyncio.gather(self._add_connections(cluster), self._add_locks(cluster))
+        return cluster
 
     async def _add_connections(self, cluster: ClusterActivity) -> None:
         servers = admin_client.sql_servers()

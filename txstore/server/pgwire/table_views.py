@@ -33,6 +33,7 @@ from txstore.server import store
 from txstore.server.pgwire import users
 from txstore.server.pgwire.admin_client import TIMEOUT_S
 from txstore.server.pgwire.links import Links
+from txstore.server.pgwire.shared_collection import SharedCollection
 
 Row = dict[str, int | None]
 
@@ -56,23 +57,17 @@ class ClusterSizes:
 
 
 class TableViews:
-    """Answers the sessions of this SQL server that need the figures of tables.
-
-    Any user may ask, so only one collection runs at a time. Those who ask meanwhile share the next one.
-    """
+    """Answers the sessions of this SQL server that need the figures of tables."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
-        self._collecting = asyncio.Lock()
-        self._next: asyncio.Task[ClusterSizes] | None = None  # the collection that has not begun yet
+        self._sizes = SharedCollection(self._collect)
         self._copy_at = 0.0
         self._is_slow = False  # the last collection has not seen the end of its measurement
 
     async def answer(self, wanted: RowSet, scope: TableScope) -> ClusterRows:
         """Returns the wanted set, and always the sizes. Raises TooLarge."""
-        if self._next is None:
-            self._next = asyncio.create_task(self._collect())
-        sizes = await asyncio.shield(self._next)
+        sizes = await self._sizes.result()
         gaps = list(sizes.gaps)
         sets = {RowSet.SIZES.value: msgspec.json.encode(size_rows(sizes, scope))}
         if wanted == RowSet.TABLES:
@@ -97,12 +92,10 @@ class TableViews:
         return TableTotals.objects.in_bulk(ids)
 
     async def _collect(self) -> ClusterSizes:
-        async with self._collecting:
-            self._next = None
-            try:
-                return await self._measure()
-            except StoreError as error:
-                return ClusterSizes(gaps=[f"the sizes of tables are unknown: {error}"])
+        try:
+            return await self._measure()
+        except StoreError as error:
+            return ClusterSizes(gaps=[f"the sizes of tables are unknown: {error}"])
 
     async def _measure(self) -> ClusterSizes:
         """Has the shards measure, and waits a little for that. If it takes longer, the previous sizes serve, and later
