@@ -10,6 +10,8 @@ from enum import StrEnum
 
 import msgspec
 
+FIGURE_PARTS = 251  # a node splits the sets `sizes` and `tables` into this many parts, by the ids of the tables
+
 
 class RowSet(StrEnum):
     """A set of rows that a statement can ask for. nodes/postgres/setup/63-statistics.sql reads it under this name."""

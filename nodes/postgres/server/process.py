@@ -36,10 +36,15 @@ from nodes.postgres.client.builds import EXTENSIONS
 from nodes.postgres.client.connection import SUPERUSER, shrink_abandoned
 from nodes.postgres.server.confinement import confine
 from nodes.postgres.server.installation import BUILD, PostgresStartError, installation
+from txstore.protocol.statistics_views import FIGURE_PARTS
 
 SETUP = Path(__file__).parents[1] / "setup"
-# The files of SETUP get these arrays in psql's notation for variables, as in :'extensions'.
-SETUP_ARRAYS = {"extensions": sorted(EXTENSIONS), "tuning_settings": sorted(tuning.SETTINGS)}
+# The files of SETUP get these values in psql's notation for variables, as in :'extensions'.
+SETUP_VARIABLES = {
+    "extensions": "{" + ",".join(sorted(EXTENSIONS)) + "}",
+    "tuning_settings": "{" + ",".join(sorted(tuning.SETTINGS)) + "}",
+    "figure_parts": str(FIGURE_PARTS),
+}
 MAX_MEMORY_BYTES = 1 << 30  # for each of the server's processes
 FIRST_OBJECT_IDS = range(10_000_000, 50_000_000)  # a server begins with one of these, well below the ids of roles
 RESTART_DELAY_S = 0.5  # the least time between two starts
@@ -238,12 +243,12 @@ class PostgresServer:
 
 
 def _setup_script() -> str:
-    """Returns the files of SETUP in the order of their names, with SETUP_ARRAYS filled in. It removes empty lines,
+    """Returns the files of SETUP in the order of their names, with SETUP_VARIABLES filled in. It removes empty lines,
     because in the single-user mode (`-j`) a semicolon before an empty line ends the command, even within a body.
     """
     script = "\n".join(line for file in sorted(SETUP.glob("*.sql")) for line in file.read_text().splitlines() if line)
-    for variable, names in SETUP_ARRAYS.items():
-        script = script.replace(f":'{variable}'", "'{" + ",".join(names) + "}'")
+    for variable, value in SETUP_VARIABLES.items():
+        script = script.replace(f":'{variable}'", f"'{value}'")
     return script
 
 

@@ -25,7 +25,7 @@ from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
 from txstore.protocol.effects import Effect, EffectKind
-from txstore.protocol.statistics_views import RowSet
+from txstore.protocol.statistics_views import FIGURE_PARTS, RowSet
 
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
 # These functions have effects, or may stop the statement to ask its session for the rows of a statistics view.
@@ -45,7 +45,6 @@ _SETTINGS = re.compile(
     f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
-_PARTS = 251  # as in setup/64-tables.sql
 _RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
 _STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
@@ -82,7 +81,7 @@ def _parts_of(figures: str) -> dict[int, str]:
     parts: dict[int, dict[str, object]] = {}
     for key, value in msgspec.json.decode(figures).items():
         if (table_id := key.partition("/")[0]).isdigit():
-            parts.setdefault(int(table_id) % _PARTS, {})[key] = value
+            parts.setdefault(int(table_id) % FIGURE_PARTS, {})[key] = value
     return {number: msgspec.json.encode(part).decode() for number, part in parts.items()}
 
 

@@ -5,12 +5,22 @@
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
 
 -- Puts a function with this body in the place of a built-in one, which gets the prefix txstore_real_. Changing the
--- built-in one would have no effect, because PostgreSQL finds its code by its id.
-CREATE PROCEDURE pg_catalog.txstore_replace(target regprocedure, body text) LANGUAGE plpgsql AS $$
-DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target); BEGIN
-    EXECUTE format('ALTER FUNCTION %1$s STABLE; ALTER FUNCTION %1$s RENAME TO %2$I', target, 'txstore_real_' || name);
-    EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS %s STABLE STRICT LANGUAGE plpgsql AS %L',
-        name, pg_get_function_arguments(target), pg_get_function_result(target), 'BEGIN ' || body || '; END');
+-- built-in one would have no effect, because PostgreSQL finds its code by its id. If it `revokes`, nobody may call the
+-- built-in one any longer. 69-monitors.sql is the last to use this procedure, and drops it.
+CREATE PROCEDURE pg_catalog.txstore_replace(
+    target regprocedure, body text, attributes text DEFAULT 'STABLE STRICT', revokes bool DEFAULT false) LANGUAGE plpgsql AS $$
+DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target);
+    -- Some functions have an input and a column of the same name, which PL/pgSQL does not allow.
+    arguments text := regexp_replace(pg_get_function_arguments(target), '^(slot_name|subid) ', '');
+BEGIN
+    IF revokes THEN
+        EXECUTE format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC, pg_monitor', target);
+    ELSE
+        EXECUTE format('ALTER FUNCTION %s STABLE', target);
+    END IF;
+    EXECUTE format('ALTER FUNCTION %s RENAME TO %I', target, 'txstore_real_' || name);
+    EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS %s %s LANGUAGE plpgsql AS %L',
+        name, arguments, pg_get_function_result(target), attributes, 'BEGIN ' || body || '; END');
 END $$;
 
 -- The sizes in pg_class count the rows that were loaded, also those that a view hides. Until the rollback, they are
@@ -223,7 +233,6 @@ CALL txstore_replace('statement_timestamp()',
     $$RETURN CASE WHEN now() IS NOT NULL THEN txstore_real_current_setting('txstore.statement_time')::timestamptz END$$);
 CALL txstore_replace('age(timestamp)', 'RETURN age(now()::date::timestamp, $1)');
 CALL txstore_replace('age(timestamptz)', 'RETURN age(now()::date::timestamptz, $1)');
-DROP PROCEDURE txstore_replace;
 
 -- Writes out 'now', 'today' and the like by that clock. A date has no hyphens, because after a time they mean a zone.
 CREATE FUNCTION pg_catalog.txstore_time_words() RETURNS text IMMUTABLE LANGUAGE sql

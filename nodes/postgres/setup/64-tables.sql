@@ -7,7 +7,8 @@ CREATE FUNCTION pg_catalog.txstore_figures(name text, asker text, key text DEFAU
     IF txstore_real_current_setting('txstore.may_read_rows', true) = 'on' AND txstore_is_in_statement()
         AND txstore_session() -> 'pid' IS NOT NULL THEN
         RETURN coalesce(nullif(txstore_real_current_setting(
-            'txstore.part_' || name || '_' || split_part(key, '/', 1)::int8 % 251, true), '')::jsonb, txstore_cluster_rows(name, asker));
+            'txstore.part_' || name || '_' || split_part(key, '/', 1)::int8 % :'figure_parts', true), '')::jsonb,
+            txstore_cluster_rows(name, asker));
     END IF;
     RETURN NULL;
 END $$;
@@ -35,14 +36,12 @@ DO $$ DECLARE target regprocedure; set_name text; figure text; function_name nam
         ('pg_stat_get_tuples_deleted(oid)', 'tables', $f$(figures ->> 'n_tup_del')::int8$f$)
     LOOP
         function_name := proname FROM pg_proc WHERE oid = target;
-        EXECUTE format('ALTER FUNCTION %s RENAME TO %I', target, 'txstore_real_' || function_name);
-        EXECUTE format('REVOKE EXECUTE ON FUNCTION %1$s FROM PUBLIC; GRANT EXECUTE ON FUNCTION %1$s TO txstore', target);
-        EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS int8 STRICT LANGUAGE plpgsql AS %L',
-            function_name, pg_get_function_arguments(target), format($body$
+        CALL txstore_replace(target, format($body$
             DECLARE figures jsonb; kind "char"; BEGIN
                 SELECT txstore_figures(%L, %L, key) -> key, relkind INTO figures, kind FROM txstore_relations WHERE oid = $1;
                 RETURN CASE WHEN kind IN ('v', 'c') THEN 0 ELSE %s END;
-            END$body$, set_name, function_name, figure));
+            END$body$, set_name, function_name, figure), 'VOLATILE STRICT', revokes => true);
+        EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO txstore', target);
     END LOOP;
 
     FOR target IN SELECT oid FROM pg_proc WHERE oid < 12000 AND proname ~ '^pg_(relation|database|tablespace)_size$' LOOP

@@ -1,17 +1,5 @@
 -- Answers what monitoring tools ask about the server itself. The embedded PostgreSQL's own figures must never show.
 
--- Puts a function with this body in the place of a built-in one, which nobody may call any longer.
-CREATE PROCEDURE pg_catalog.txstore_supersede(target regprocedure, body text) LANGUAGE plpgsql AS $$
-DECLARE name text := (SELECT proname FROM pg_proc WHERE oid = target);
-    -- Some functions have an input and a column of the same name, which PL/pgSQL does not allow.
-    arguments text := regexp_replace(pg_get_function_arguments(target), '^(slot_name|subid) ', '');
-BEGIN
-    EXECUTE format('REVOKE EXECUTE ON FUNCTION %1$s FROM PUBLIC, pg_monitor; ALTER FUNCTION %1$s RENAME TO %2$I',
-        target, 'txstore_real_' || name);
-    EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS %s STABLE LANGUAGE plpgsql AS %L',
-        name, arguments, pg_get_function_result(target), 'BEGIN ' || body || '; END');
-END $$;
-
 -- The store has no WAL, standbys, shared buffers or wraparound, so these return NULL or no rows. An error would not do:
 -- a tool gives up at the first one, and PostgreSQL checks the right to call a function even if no row needs it.
 DO $$ DECLARE routine record; BEGIN
@@ -21,12 +9,14 @@ DO $$ DECLARE routine record; BEGIN
             '|buf_alloc|checkpointer_\w+|db_conflict_(?!all)\w+|(xact_)?function_\w+|io|progress_info'
             '|recovery_prefetch|replication_slot|slru|subscription(_stats)?|wal(_receiver|_senders)?))$'))
     LOOP
-        CALL txstore_supersede(routine.oid, CASE WHEN routine.has_columns THEN 'RETURN' ELSE 'RETURN NULL' END);
+        CALL txstore_replace(routine.oid, CASE WHEN routine.has_columns THEN 'RETURN' ELSE 'RETURN NULL' END,
+            'STABLE', revokes => true);
     END LOOP;
 END $$;
 
 -- postgres-exporter 0.17 fails unless it finds a segment. No real one has this name, because timelines begin with 1.
-CALL txstore_supersede('pg_ls_waldir()', $$RETURN QUERY SELECT repeat('0', 24), 0::int8, NULL::timestamptz$$);
+CALL txstore_replace('pg_ls_waldir()', $$RETURN QUERY SELECT repeat('0', 24), 0::int8, NULL::timestamptz$$,
+    'STABLE', revokes => true);
 
 -- These describe the SQL server to which the client is connected (`Endpoints` in txstore/protocol/relay.py).
 DO $$ DECLARE name text; field text; value text; BEGIN
@@ -36,15 +26,16 @@ DO $$ DECLARE name text; field text; value text; BEGIN
         ('inet_server_port', 'server_port', '(%s)::int'),
         ('pg_postmaster_start_time', 'server_start_ms', 'to_timestamp((%s)::float8 / 1000)')
     LOOP
-        CALL txstore_supersede(format('%I()', name)::regprocedure,
-            'RETURN ' || format(value, format('txstore_fact(''endpoints'', %L)::json ->> %L', name, field)));
+        CALL txstore_replace(format('%I()', name)::regprocedure,
+            'RETURN ' || format(value, format('txstore_fact(''endpoints'', %L)::json ->> %L', name, field)),
+            'STABLE', revokes => true);
     END LOOP;
 END $$;
 
 -- PgHero asks for this. It is volatile, so that planning never calls it.
-CALL txstore_supersede('pg_stat_get_db_stat_reset_time(oid)', 'RETURN (SELECT stats_reset FROM pg_stat_database WHERE datid = $1)');
-ALTER FUNCTION pg_stat_get_db_stat_reset_time VOLATILE;
-DROP PROCEDURE txstore_supersede;
+CALL txstore_replace('pg_stat_get_db_stat_reset_time(oid)', 'RETURN (SELECT stats_reset FROM pg_stat_database WHERE datid = $1)',
+    'VOLATILE', revokes => true);
+DROP PROCEDURE txstore_replace;
 
 -- A view knows its functions by their ids, so it must be defined again.
 DO $$ DECLARE view regclass; BEGIN
