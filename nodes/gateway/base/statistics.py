@@ -21,7 +21,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import TableOf, key_values
 from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
 from nodes.gateway.base.table_counters import TableCounters
-from nodes.gateway.base.totals import Totals
+from nodes.gateway.base.totals import CumulativeCounters
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX
@@ -79,7 +79,7 @@ class StatementStatistics:
         table_of: TableOf,
         role_name: Callable[[int], str],
         clock_ms: Callable[[], int],
-        totals: Totals,
+        totals: CumulativeCounters,
     ) -> None:
         self.totals = totals
         self.current: dict[bytes, list[BoundStatement]] = {}

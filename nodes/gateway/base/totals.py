@@ -25,7 +25,7 @@ MAX_STATEMENTS = 1_000
 MAX_RESETS = 100  # an SQL server learns from these what another one has reset
 
 
-class Totals:
+class CumulativeCounters:
     """The counters of one gateway since its start."""
 
     def __init__(self, node: int, catalog: Catalog, clock_ms: Callable[[], int]) -> None:

@@ -25,7 +25,7 @@ from nodes.gateway.base.ownership import missing_right
 from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.base.statistics import StatementStatistics
 from nodes.gateway.base.tasks import Deadlines, Future
-from nodes.gateway.base.totals import Totals
+from nodes.gateway.base.totals import CumulativeCounters
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
@@ -79,7 +79,7 @@ class StatementProcessor:
     ) -> None:
         self.plans = PlanCache()
         self.authorizer = Authorizer(catalog)
-        totals = Totals(host.node, catalog, host.clock_ms)
+        totals = CumulativeCounters(host.node, catalog, host.clock_ms)
         self.statistics = StatementStatistics(
             host.node, host.boot, catalog.table_of, self.authorizer.role_name, host.clock_ms, totals
         )

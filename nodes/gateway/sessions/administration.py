@@ -20,7 +20,7 @@ from txstore.protocol.requests import StatementContext
 from txstore.protocol.roles import ADMIN
 
 
-class Administration:
+class AdministrationFunctions:
     """Serves these functions for one session, with the rights of its current role. The methods raise StoreError.
 
     `warn` sends a notice with a severity, a sqlstate and a message.

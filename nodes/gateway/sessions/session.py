@@ -15,7 +15,7 @@ from typing import Any
 from nodes.gateway.base.tasks import deadline_after
 from nodes.gateway.execution.statements import MAX_COMPUTED
 from nodes.gateway.sessions import databases, session_functions, session_views
-from nodes.gateway.sessions.administration import Administration
+from nodes.gateway.sessions.administration import AdministrationFunctions
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.base.users import SMALL_BYTES, MeteredDict, UserState
 from nodes.gateway.sessions.notifications import NotificationHub, SessionNotifications
@@ -73,7 +73,7 @@ class SqlSession:
         on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
         temp_schema = TempSchema(self.settings, hub.system, on_lost)
         self.runner = SessionRunner(self.transactions, temp_schema, self.warn, self._apply)
-        self.administration = Administration(self.transactions, channel, self.warn)
+        self.administration = AdministrationFunctions(self.transactions, channel, self.warn)
         self.timeouts = SessionTimeouts(user.tasks.env, self.settings, self.terminate)
         self.retries = AutoRetry(user, channel, self.settings, self.transactions)
         self.notifications = SessionNotifications(user, pid, channel, self.settings, self.transactions, hub)

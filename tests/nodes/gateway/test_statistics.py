@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from nodes.gateway.base.statistics import MAX_FURTHER_SENDERS, MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
-from nodes.gateway.base.totals import MAX_STATEMENTS, Totals
+from nodes.gateway.base.totals import MAX_STATEMENTS, CumulativeCounters
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
@@ -28,7 +28,7 @@ def new_statistics() -> StatementStatistics:
         {7: TABLE}.get,
         lambda id: PROBE_USER if id == FIRST_USER + 9 else "app",
         lambda: 1_000,
-        Totals(1, catalog, lambda: 1_000),
+        CumulativeCounters(1, catalog, lambda: 1_000),
     )
 
 

@@ -157,7 +157,7 @@ class Step(Struct):
 
 
 class Timing(Struct):
-    """Where the time of `count` runs of a statement went, or that of the commit. The durations are sums."""
+    """A timing shows where `count` runs of a statement, or the commit, spent their time. The durations are sums."""
 
     kind: choices.TimingKind
     sql: str | None
