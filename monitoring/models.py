@@ -672,7 +672,7 @@ class ScanUsage(UsageRow):
     database = models.TextField()
     table = models.TextField()
     version = models.BigIntegerField()
-    columns = models.TextField()
+    columns = models.JSONField()  # a list with the index's keys, in their order
     ddl = models.TextField()
     calls = models.BigIntegerField(default=0)
     rows = models.BigIntegerField(default=0)

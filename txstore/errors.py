@@ -58,6 +58,7 @@ TRANSIENT_ERRNOS = (
 cause is fixed, so the process can keep running."""
 UNDEFINED_TABLE = "42P01"  # a sqlstate
 LOCK_TIMED_OUT = "timed_out"  # the cause of a conflict in which a transaction waited for a lock until near its deadline
+IS_STATEMENT_TIMEOUT = "is_statement_timeout"  # a key of `ErrorInfo.detail`; a cancel has the same sqlstate, 57014
 
 
 class ConflictInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -65,7 +65,8 @@ def missing_indexes(selection: Selection, version_of: TableVersion, may_read: bo
 def _extends(longer: Figures, scan: Figures) -> bool:
     """Returns whether one index serves both, as for the count and the page of a paginator."""
     is_same_table = all(longer[name] == scan[name] for name in ("database", "table", "version"))
-    return is_same_table and bool(longer["ddl"].startswith(f"{scan['ddl'].removesuffix(');')}, "))
+    length = len(scan["columns"])
+    return is_same_table and len(longer["columns"]) > length and longer["columns"][:length] == scan["columns"]
 
 
 def _missing_index(scan: Figures, may_read: bool) -> Advice:
@@ -78,7 +79,7 @@ def _missing_index(scan: Figures, may_read: bool) -> Advice:
     if not may_read:
         return Advice(cause, evidence, "A user who may read the store sees the index here.", _list_link())
     return Advice(
-        cause=f"{cause} on ({scan['columns']})",
+        cause=f"{cause} on ({', '.join(scan['columns'])})",
         evidence=evidence,
         remedy=f"Create this index in the database {scan['database']}. Reads and writes go on meanwhile. In Django,"
         " add it to the model's Meta.indexes instead, and migrate.",

@@ -39,7 +39,7 @@ class Migration(migrations.Migration):
                 ("database", models.TextField()),
                 ("table", models.TextField()),
                 ("version", models.BigIntegerField()),
-                ("columns", models.TextField()),
+                ("columns", models.JSONField()),
                 ("ddl", models.TextField()),
                 ("calls", models.BigIntegerField(default=0)),
                 ("rows", models.BigIntegerField(default=0)),

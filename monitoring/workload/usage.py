@@ -150,16 +150,21 @@ def _add(model: UsageModel, span_s: int, at: datetime, counted: Iterable[dict[st
     Only the MAX_ROWS rows with the highest WEIGHTS are kept.
     """
     stored = model.objects.filter(span_s=span_s, at=at)
-    rows: dict[tuple[str, ...], Any] = {tuple(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
+    rows: dict[object, Any] = {_key_of(getattr(row, field) for field in model.KEY_FIELDS): row for row in stored}
     for counts in counted:
         names = {field: counts.pop(field) for field in model.KEY_FIELDS}
-        row = rows.setdefault(tuple(names.values()), model(span_s=span_s, at=at, **names))
+        row = rows.setdefault(_key_of(names.values()), model(span_s=span_s, at=at, **names))
         _merge(row, counts)
     stored.delete()
     kept: list[Any] = list(rows.values())
     if model is StatementUsage:
         kept = _with_fewer_senders(kept)
     model.objects.bulk_create(sorted(kept, key=WEIGHTS[model], reverse=True)[:MAX_ROWS])
+
+
+def _key_of(values: Iterable[object]) -> tuple[object, ...]:
+    """Returns a row's key for a dict. A tuple that was stored as JSON has come back as a list."""
+    return tuple(tuple(value) if isinstance(value, list) else value for value in values)
 
 
 def _merge(row: Any, counts: Mapping[str, Any]) -> None:

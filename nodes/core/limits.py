@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nodes.sql.schema import Fragment, Image, ShardRows
-from txstore.errors import ErrorInfo, TooLarge
+from txstore.errors import IS_STATEMENT_TIMEOUT, ErrorInfo, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
@@ -24,7 +24,11 @@ MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends
 MAX_IMAGES = 10_000  # limits the rows that a one-shot request changes on each shard
 MAX_BYTES = MAX_MESSAGE_BYTES  # limits a transaction's log entry, and the rows that it returns, on each shard
 MAX_LOW_DISK_BYTES = 4 << 20  # limits the rows that a one-shot request deletes on a shard whose disks are low
-STATEMENT_TIMEOUT = ErrorInfo("too_large", "canceling statement due to statement timeout: it took too long", "57014")
+STATEMENT_TIMEOUT = TooLarge(
+    "canceling statement due to statement timeout: it took too long",
+    sqlstate="57014",
+    detail={IS_STATEMENT_TIMEOUT: True},
+).info
 
 
 def may_run_inline(fragments: Sequence[Fragment]) -> bool:

@@ -11,7 +11,6 @@ from txstore.protocol import ids
 SERIALIZATION_FAILURE = "40001"
 QUERY_CANCELED = "57014"
 DEADLOCK_DETECTED = "40P01"
-STATEMENT_TIMEOUT = "statement timeout"  # a reason for `cancelled`
 # This maps the keys of an error's `detail` to the letters of the fields.
 _FIELDS = {
     "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
@@ -43,9 +42,15 @@ def not_in_block(command: str) -> errors.BadRequest:
     return sql_error("25001", f"{command} cannot run inside a transaction block")
 
 
-def cancelled(reason: str = "user request") -> errors.BadRequest:
+def cancelled() -> errors.BadRequest:
     """Returns the error of a statement that was cancelled."""
-    return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")
+    return sql_error(QUERY_CANCELED, "canceling statement due to user request")
+
+
+def timed_out() -> errors.BadRequest:
+    """Returns the error of a statement that has exceeded its `statement_timeout`."""
+    detail = {errors.IS_STATEMENT_TIMEOUT: True}
+    return errors.BadRequest("canceling statement due to statement timeout", sqlstate=QUERY_CANCELED, detail=detail)
 
 
 def error_fields(error: errors.StoreError) -> dict[str, str]:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from enum import IntEnum, StrEnum
 from typing import Any
 
-from txstore.errors import ErrorInfo
+from txstore.errors import IS_STATEMENT_TIMEOUT, ErrorInfo
 from txstore.protocol.samples import Histogram
 
 SECONDS_KEPT = 180
@@ -57,7 +57,7 @@ class EventKind(StrEnum):
 
 def outcome_of(error: ErrorInfo) -> str:
     """Returns the outcome under which the metrics count a request that has failed."""
-    return TIMED_OUT if error.sqlstate == "57014" and "statement timeout" in error.message else error.code
+    return TIMED_OUT if IS_STATEMENT_TIMEOUT in error.detail else error.code
 
 
 class RequestCounters:

@@ -107,7 +107,7 @@ def _may_get_advice(table: TableDef, scan: Scan) -> bool:
     if table.id == CATALOG_TABLE or temporary.schema_of(table.name) or scan.wait == WaitPolicy.SKIP_LOCKED:
         return False
     # NOT LIKE keeps most rows, like the other conditions that no index serves.
-    return not any("pg_like(" in conjunct and not conjunct.startswith("(NOT ") for conjunct in scan.conjuncts)
+    return not scan.has_like
 
 
 def _keys(table: TableDef, equal: list[EqualityFilter], row_filter: RowFilter) -> list[_Key]:
@@ -159,4 +159,4 @@ def _describe(table: TableDef, keys: list[_Key], gain: IndexGain) -> WantedIndex
         written.append(f"pg_catalog.{key.function}({quote(name)})" if key.function else quote(name))
     schema = table.local_name.removesuffix(table.short_name).removesuffix(".") or "public"
     ddl = f"CREATE INDEX CONCURRENTLY ON {quote(schema)}.{quote(table.short_name)} ({', '.join(written)});"
-    return WantedIndex(table.id, table.local_name, table.version, ", ".join(shown), ddl, gain)
+    return WantedIndex(table.id, table.local_name, table.version, tuple(shown), ddl, gain)

@@ -177,6 +177,7 @@ class Scan(msgspec.Struct, array_like=True):
     planning: int = 0  # which nested statement has it, in code that may catch lock errors (gather/nested.py); else 0
     has_row_mark: bool = False  # FOR UPDATE or FOR SHARE locks its rows
     is_key_share: bool = False  # that mark is FOR KEY SHARE
+    has_like: bool = False  # one of the `conjuncts` searches with LIKE or ILIKE, and is not negated
 
 
 class TopN(msgspec.Struct, array_like=True):
@@ -424,13 +425,13 @@ class IndexGain(StrEnum):
 class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     """Describes an index that a plan would use if it existed (index_advice.py).
 
-    `table` is the table's name within its database, and `version` its version. `columns` lists names, for a reader.
+    `table` is the table's name within its database, and `version` its version. `columns` names its keys, for a reader.
     """
 
     table_id: int
     table: str
     version: int
-    columns: str
+    columns: tuple[str, ...]
     ddl: str
     gain: IndexGain
 

@@ -42,6 +42,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from nodes.core.limits import STATEMENT_TIMEOUT
 from nodes.core.work import CorruptionDetected, Evaluate, ReadRows, WorkCallback
 from nodes.fairness import HEAVY_S, WorkerUsage
 from nodes.storage.sqlite.split import CopySlots
@@ -57,7 +58,7 @@ from nodes.workers.tasks import (
     replies,
     task_frame,
 )
-from txstore.errors import StoreError, TooLarge, TooManyRequests, Unavailable
+from txstore.errors import StoreError, TooManyRequests, Unavailable
 from txstore.protocol.applications import limit_of
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, FrameError
 
@@ -646,6 +647,3 @@ class WorkerPool:
         if worker.pending is pending:
             self._detach_task(worker, is_killed=True)
             worker.stop()
-
-
-STATEMENT_TIMEOUT = TooLarge("canceling statement due to statement timeout: it took too long", sqlstate="57014").info

@@ -18,7 +18,7 @@ from txstore.protocol.workload import LoopCounts, ScanCounts, StatementCounts, S
 
 pytestmark = pytest.mark.django_db
 VERSION = 7
-SCAN = ScanCounts("secret", "db", "orders", VERSION, "secret", "CREATE secret", calls=10, rows=30, rows_read=50_000)
+SCAN = ScanCounts("secret", "db", "orders", VERSION, ("secret",), "CREATE secret", calls=10, rows=30, rows_read=50_000)
 LOOP = LoopCounts("INSERT secret", "db", "secret", "secret", loops=4, calls=100, total_s=1)
 
 
@@ -63,8 +63,8 @@ def test_a_loop_of_counts_needs_an_annotation(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_one_index_serves_the_count_and_the_page_of_a_paginator() -> None:
-    count = replace(SCAN, text="count", ddl='ON t ("a");')
-    page = replace(SCAN, text="page", ddl='ON t ("a", "id");')
+    count = replace(SCAN, text="count", columns=("a",), ddl='ON t ("a");')
+    page = replace(SCAN, text="page", columns=("a", "id"), ddl='ON t ("a", "id");')
     assert [advice.ddl for advice in advise(count, LOOP, True, page)] == [page.ddl, ""]
 
 

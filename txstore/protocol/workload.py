@@ -171,7 +171,7 @@ class ScanCounts(msgspec.Struct, array_like=True):
     database: str
     table: str
     version: int
-    columns: str
+    columns: tuple[str, ...]
     ddl: str
     calls: int = 0
     rows: int = 0

@@ -26,6 +26,7 @@ class TableCounters:
         self._counts: dict[int, TableCounts] = {}  # by the id of the entry
         self._indexed: dict[int, str] = {}  # the name of each index's table
         self._names: dict[int, str] = {}
+        self._unreported: set[int] = set()  # these have counters only so that they are not looked up again
 
     def record_fragment(self, fragment: Fragment, rows_read: int) -> None:
         """Counts a statement that the shards have run by themselves, given one of its fragments."""
@@ -50,7 +51,7 @@ class TableCounters:
             counts = self._counts.get(id) or self._add(id)
             counts.scans += not is_further_part
             counts.rows_scanned += rows
-        if is_further_part:
+        if is_further_part or not searched:
             return
         searched_counts = [self._counts.get(id) or self._add(id) for id in searched]
         # The rows to which an index points are read by key too, which is a part of that index's search.
@@ -61,9 +62,9 @@ class TableCounters:
     def record_images(self, images: Sequence[Image]) -> None:
         """Counts the rows that a shard has changed."""
         id = 0
-        counts = TableCounts(0)
+        counts: TableCounts | None = None
         for image in images:
-            if image.table != id:
+            if counts is None or image.table != id:
                 id = image.table
                 counts = self._counts.get(id) or self._add(id)
             if image.old_key is None:
@@ -75,46 +76,49 @@ class TableCounters:
 
     def by_table(self) -> list[tuple[str, TableCounts]]:
         """Returns the names and the counts of the tables. A table stays among them until the next `take`."""
-        for id, counts in self._counts.items():
-            if counts.first_id and id not in self._names and (entry := self._table_of(id)) is not None:
-                self._describe(id, entry, counts)
-        named = [(name, self._counts[id]) for id, name in self._names.items() if id not in self._indexed]
-        return [(name, counts) for name, counts in named if counts.first_id]
+        self._describe_new_entries()
+        tables = [id for id in self._names if id not in self._indexed and id not in self._unreported]
+        return [(self._names[id], self._counts[id]) for id in tables]
 
     @property
     def is_empty(self) -> bool:
-        return not any(counts.first_id for counts in self._counts.values())
+        return len(self._counts) == len(self._unreported)
 
     def take(self) -> list[TableCounts]:
         """Returns the counts, and begins again."""
-        for id, counts in self._counts.items():
-            # The entry may have been unknown at first, as after a TRUNCATE in the same transaction.
-            if counts.first_id == id and (entry := self._table_of(id)) is not None:
-                counts.first_id = entry.first_id or id
-        taken = [counts for counts in self._counts.values() if counts.first_id]
+        self._describe_new_entries()
+        taken = [counts for id, counts in self._counts.items() if id not in self._unreported]
         self._counts = {}
         self._indexed = {}
         self._names = {}
+        self._unreported = set()
         return taken
 
     def _add(self, id: int) -> TableCounts:
-        """Returns new counters for an entry. They have the `first_id` 0 if they are not reported."""
+        """Returns new counters for an entry. Until that is known, its `id` stands for its `first_id`."""
         entry = self._table_of(id)
-        counts = TableCounts(0)
+        counts = TableCounts(id)
         # A copy that a schema change is filling gets its table's counters only when it is finished.
         if len(self._counts) >= MAX_TABLES or (entry is not None and entry.job_id):
             return counts
         self._counts[id] = counts
-        if entry is None:  # its transaction is still open, or this node does not know its commit yet
-            counts.first_id = id
-        else:
-            self._describe(id, entry, counts)
+        if entry is not None:  # otherwise its transaction is still open, or this node does not know its commit yet
+            self._describe(id, entry)
         return counts
 
-    def _describe(self, id: int, entry: TableDef, counts: TableCounts) -> None:
-        if entry.kind in (EntryKind.TABLE, EntryKind.INDEX) and id != CATALOG_TABLE:
-            is_hidden = entry.name.startswith(SYSTEM_PREFIX) or temporary.schema_of(entry.name)
-            counts.first_id = 0 if is_hidden else entry.first_id or id
-            self._names[id] = entry.name
-            if entry.kind == EntryKind.INDEX:
-                self._indexed[id] = entry.depends_on[0]
+    def _describe_new_entries(self) -> None:
+        """Describes the entries that were unknown at their first use, as after a TRUNCATE in the same transaction."""
+        for id in self._counts:
+            if id not in self._names and id not in self._unreported and (entry := self._table_of(id)) is not None:
+                self._describe(id, entry)
+
+    def _describe(self, id: int, entry: TableDef) -> None:
+        if entry.kind not in (EntryKind.TABLE, EntryKind.INDEX) or id == CATALOG_TABLE:
+            self._unreported.add(id)
+            return
+        if entry.name.startswith(SYSTEM_PREFIX) or temporary.schema_of(entry.name):
+            self._unreported.add(id)
+        self._counts[id].first_id = entry.first_id or id
+        self._names[id] = entry.name
+        if entry.kind == EntryKind.INDEX:
+            self._indexed[id] = entry.depends_on[0]

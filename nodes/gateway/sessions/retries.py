@@ -23,9 +23,8 @@ from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.pgwire.errors import (
     DEADLOCK_DETECTED,
     SERIALIZATION_FAILURE,
-    STATEMENT_TIMEOUT,
-    cancelled,
     error_fields,
+    timed_out,
 )
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError
@@ -160,7 +159,7 @@ class AutoRetry:
         self._txn_count = transactions.begun_count
         self._deadline = self._deadline or tasks.now() + self._settings.request_timeout_ms / 1000
         if tasks.now() > self._deadline:
-            raise cancelled(STATEMENT_TIMEOUT)
+            raise timed_out()
         transactions.roll_back()
         transactions.interrupts.begin_request()
         await transactions.interrupts.wait(tasks.timer(self._backoff_s))

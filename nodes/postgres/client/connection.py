@@ -40,6 +40,7 @@ from nodes.postgres.client.builds import explained, refuse_missing_locale
 from nodes.postgres.client.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
 from nodes.sql.schema import Locale, literal
 from txstore.errors import (
+    IS_STATEMENT_TIMEOUT,
     BadRequest,
     ConstraintViolation,
     DiskFull,
@@ -463,6 +464,9 @@ def _error_of(result: Result, routines: Container[str] = (), store_database: str
         detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
     if sqlstate == "55P03" and sandbox.is_raised_by_store(field(DiagnosticField.CONTEXT)):
         return LockNotAvailable(message)
+    # Nothing cancels a statement of the embedded server but its own timeout.
+    if sqlstate == "57014" and field(DiagnosticField.SOURCE_FUNCTION) == "ProcessInterrupts":
+        detail[IS_STATEMENT_TIMEOUT] = True
     # The server itself is well if a statement has timed out, or if a user's RAISE has chosen such a code.
     if sqlstate == "57014" or (sqlstate[:1] == "5" and field(DiagnosticField.SOURCE_FUNCTION) == "exec_stmt_raise"):
         return BadRequest(message, sqlstate=sqlstate, detail=detail)

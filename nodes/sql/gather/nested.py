@@ -338,4 +338,4 @@ def _merged(scans: list[Scan]) -> Scan:
         replace(equalities[0], constants=[value for equality in equalities for value in equality.constants])
         for equalities in zip(*[scan.equal for scan in scans], strict=True)
     ]
-    return replace(scans[0], equal=equal, conjuncts=[], ranges=[])
+    return replace(scans[0], equal=equal, conjuncts=[], ranges=[], has_like=False)

@@ -270,9 +270,10 @@ class ScanCollector:
         scan = self.scans[number]
         scope = expressions.Scope(self.names, self._tables[number], self.parameters, node["scanrelid"])
         with suppress(expressions.Untranslatable):
-            items = [scope.translate(part) for part in expressions.conjuncts(node["qual"])]
-            if items:
-                scan.conjuncts.append(in_order([item.sql for item in items]))
+            parts = expressions.conjuncts(node["qual"])
+            if parts:
+                scan.conjuncts.append(in_order([scope.translate(part).sql for part in parts]))
+                scan.has_like = any(_searches_with_like(scope, part) for part in parts)
 
     # -- rule 2
 
@@ -647,6 +648,15 @@ def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
             scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
     if not item.may_fail or _fails_for_all_rows(scope, part):
         scan.conjuncts.append(item.sql)
+        scan.has_like = scan.has_like or _searches_with_like(scope, part)
+
+
+def _searches_with_like(scope: expressions.Scope, part: Node) -> bool:
+    """Returns whether a condition has LIKE or ILIKE, and is not a negation. NOT LIKE is another operator."""
+    if part[""] == "BOOLEXPR" and part["boolop"] == "not":
+        return False
+    operators = [scope.names.operator(node["opno"]) for node in tree.walk(part) if node[""] == "OPEXPR"]
+    return "~~" in operators or "~~*" in operators
 
 
 def _equality_filter(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> EqualityFilter:

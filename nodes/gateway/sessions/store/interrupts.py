@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from nodes.gateway.base.tasks import Canceller, Future
 from nodes.gateway.sessions.base.scheduler import Scheduler
-from nodes.pgwire.errors import STATEMENT_TIMEOUT, cancelled
+from nodes.pgwire.errors import cancelled, timed_out
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError, TxnOutcome
 
@@ -156,4 +156,4 @@ class Interrupts:
             self.interrupt()
 
     def _error(self) -> StoreError:
-        return cancelled(STATEMENT_TIMEOUT) if self.has_timed_out else cancelled()
+        return timed_out() if self.has_timed_out else cancelled()
