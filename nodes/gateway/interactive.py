@@ -44,7 +44,6 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders.activity import BULK_ROWS, TIMED_OUT, RequestKind, Tally, outcome_of
-from nodes.recorders.passwords import without_password
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -207,11 +206,7 @@ class InteractiveTxn:
             if self.is_done:  # that abort has answered the call
                 return
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
-            self.record.add_statements(message.statements)
-            self.last = [
-                without_password(statement.sql[:STATEMENT_CHARACTERS])
-                for statement in message.statements[:STATEMENTS_KEPT]
-            ]
+            self.last = self.record.add_statements(message.statements)[:STATEMENTS_KEPT]
             begun_us = self._host.env.clock_us()
             self.record.waterfall.begin(TimingKind.STATEMENT, self.last[0], begun_us)
             for statement in message.statements:

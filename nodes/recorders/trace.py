@@ -120,13 +120,16 @@ class AttemptRecord:
             self.search_text = text.lower()[:CHARACTERS_SEARCHED]  # lowering can double the length
         return pattern.search(self.search_text) is not None
 
-    def add_statements(self, statements: Iterable[Statement]) -> None:
-        """Records the statements' texts and the types of their parameters."""
+    def add_statements(self, statements: Iterable[Statement]) -> list[str]:
+        """Records the statements' texts and the types of their parameters. Returns the texts as it has cut them."""
+        texts = []
         for statement in statements:
             params = statement.params
             values = params.values() if isinstance(params, dict) else params
             text = without_password(statement.sql[:STATEMENT_CHARACTERS])
             self.add_statement(text, tuple(map(type, islice(values, PARAMS_KEPT))))
+            texts.append(text)
+        return texts
 
     def add_statement(self, text: str, types: tuple[type, ...] = ()) -> None:
         """Records one text that has no password. Beyond STATEMENTS_KEPT, it only counts it in `omitted`."""

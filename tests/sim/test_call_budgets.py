@@ -38,9 +38,9 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 BUDGETS = {
     "read by key": (320, [BY_KEY]),
     "prepared read by key": (330, [PREPARED]),
-    "read by a unique column": (1_040, [BY_UNIQUE]),
-    "join by keys": (1_260, [JOIN]),
-    "first rows of an index": (1_850, [NEWEST]),
+    "read by a unique column": (960, [BY_UNIQUE]),
+    "join by keys": (1_180, [JOIN]),
+    "first rows of an index": (1_810, [NEWEST]),
     "update by key": (1_260, [UPDATE]),
     "save()": (1_310, [SAVE]),
     "insert": (4_070, [INSERT]),

@@ -128,15 +128,15 @@ class StatementStatistics:
             if bound.outline and counts.text != OTHER_STATEMENTS:
                 counts.plan = bound.outline
             if not is_failed:
-                counts.rows += bound.row_count
-                read_before = counts.rows_read
                 # The shards do not measure short searches, which read about the rows that they find.
                 if bound.kind != PlanKind.INSERT:
-                    counts.rows_read += max(bound.rows_read, bound.row_count)
-                elif bound.gathered is not None:
-                    counts.rows_read += bound.rows_read
+                    rows_read = max(bound.rows_read, bound.row_count)
+                else:
+                    rows_read = 0 if bound.gathered is None else bound.rows_read
+                counts.rows += bound.row_count
+                counts.rows_read += rows_read
                 if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
-                    self.totals.record_run(bound, share_s, counts.rows_read - read_before)
+                    self.totals.record_run(bound, share_s, rows_read)
                 # Only an application's own calls on its tables can get advice.
                 if bound.outline and not (counts.is_own or bound.is_explained):
                     if bound.wanted_indexes and not bound.is_further_part:
@@ -303,10 +303,12 @@ class StatementStatistics:
             # Neither `s0` nor a statement without a table is counted.
             if not shard or not fragment.tables:
                 continue
-            table_id = fragment.tables[0][0]
-            place = (table_id, shard)
-            if place in self._shards or len(self._shards) < MAX_SHARD_COUNTERS:
-                self._shards.setdefault(place, [0, 0])[fragment.writes] += 1
+            place = (fragment.tables[0][0], shard)
+            accesses = self._shards.get(place)
+            if accesses is None and len(self._shards) < MAX_SHARD_COUNTERS:
+                accesses = self._shards[place] = [0, 0]
+            if accesses is not None:
+                accesses[fragment.writes] += 1
             for lock in fragment.locks[:MAX_SAMPLED_LOCKS]:
                 # An empty key stands for the whole table, and the intention modes IS and IX only lead to deeper keys.
                 if 0 < len(lock.key) <= KEY_BYTES and lock.mode not in INTENTION_MODES:

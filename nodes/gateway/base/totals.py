@@ -50,7 +50,7 @@ class CumulativeCounters:
         if bound.kind == PlanKind.SELECT and not bound.is_explained:
             database.tup_fetched += bound.row_count
         key = (database.namespace, bound.role_id, bound.generic_text or bound.text)
-        totals = self._statements[key] if key in self._statements else self._add_statement(key)
+        totals = self._statements.get(key) or self._add_statement(key)
         totals.rows += bound.row_count
         totals.total_s += seconds
         totals.squares += seconds * seconds
@@ -107,11 +107,10 @@ class CumulativeCounters:
             self._databases = {
                 known: totals for known, totals in self._databases.items() if self._namespace(known) == totals.namespace
             }
-        if name not in self._databases:
-            if (namespace := self._namespace(name)) is None:
-                return None
-            self._databases[name] = DatabaseTotals(namespace, self._new_since_us())
-        return self._databases[name]
+        database = self._databases.get(name)
+        if database is None and (namespace := self._namespace(name)) is not None:
+            database = self._databases[name] = DatabaseTotals(namespace, self._new_since_us())
+        return database
 
     def _namespace(self, name: str) -> str | None:
         entry = find_database(self._catalog.table, name)
