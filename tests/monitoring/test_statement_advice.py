@@ -68,5 +68,11 @@ def test_one_index_serves_the_count_and_the_page_of_a_paginator() -> None:
     assert [advice.ddl for advice in advise(count, LOOP, True, page)] == [page.ddl, ""]
 
 
+def test_an_index_serves_only_the_searches_by_its_first_columns() -> None:
+    by_time = replace(SCAN, text="time", columns=("at",), ddl="by time")
+    by_owner = replace(SCAN, text="owner", columns=("owner", "at"), ddl="by owner")
+    assert [advice.ddl for advice in advise(by_time, LOOP, True, by_owner)] == [by_owner.ddl, by_time.ddl, ""]
+
+
 def test_a_statement_gets_only_its_own_advice() -> None:
     assert [advice.ddl for advice in advise(SCAN, LOOP, database="db", text=SCAN.text)] == [SCAN.ddl]

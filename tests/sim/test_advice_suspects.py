@@ -40,7 +40,7 @@ LACKS = {
         ON_PEOPLE.format('pg_catalog.upper("email")')
     ),
     "SELECT count(*) FROM people WHERE team = 7": ON_PEOPLE.format('"team"'),
-    "SELECT id FROM people WHERE level = 7 AND note NOT LIKE '%x%'": ON_PEOPLE.format('"level"'),
+    "SELECT id FROM people WHERE email = 'p7' AND note NOT LIKE '%x%'": ON_PEOPLE.format('"email"'),
     "SELECT id FROM events WHERE at > 3 AND kind = 7": ON_EVENTS.format('"kind", "at"'),
     "SELECT id FROM events ORDER BY at DESC LIMIT 3": ON_EVENTS.format('"at"'),
     "SELECT e.id FROM owners o JOIN events e ON e.owner = o.id WHERE o.name = '7'": ON_EVENTS.format('"owner"'),

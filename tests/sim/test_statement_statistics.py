@@ -14,6 +14,7 @@ from tests.sim.sql_sessions import SimServer
 from txstore.protocol.workload import StatementCounts
 
 EVENTS = 6_000
+VERSIONS = 400  # the shards do not measure a search through far fewer
 BROKEN_NAME = '"a\nb\rc"'
 SETUP = (
     f"CREATE TABLE {BROKEN_NAME} (id int PRIMARY KEY)",
@@ -78,6 +79,21 @@ def test_a_scan_reads_far_more_rows_than_it_returns(server: SimServer, sql: str,
         counts = counted(server, application)[-1]
         assert (counts.calls, counts.rows) == (1, 1)
         assert EVENTS <= counts.rows_read <= EVENTS + 1  # a write may read its row again, to lock it
+
+
+def test_a_read_of_a_snapshot_also_counts_the_old_versions_of_its_row(server: SimServer) -> None:
+    def rows_read(sql: str) -> int:
+        session.run(sql)
+        return counted(server, "versions")[-1].rows_read
+
+    session = server.connect(application_name="versions")
+    update = "UPDATE events SET seen = seen + 1 WHERE id = 1"
+    with server.cluster.without_ticks():  # so no version expires
+        for _ in range(VERSIONS):
+            session.run(update)
+    assert VERSIONS / 10 <= rows_read("SELECT seen FROM events WHERE id = 1") <= VERSIONS
+    assert rows_read("SELECT seen FROM events WHERE id = 2") == 1
+    assert rows_read("SELECT seen FROM events WHERE id = 1 FOR UPDATE") == rows_read(update) == 1
 
 
 def test_a_result_in_pages_is_one_call(server: SimServer) -> None:
