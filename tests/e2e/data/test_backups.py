@@ -491,7 +491,8 @@ def test_a_full_archive_loses_only_what_has_expired(
 def test_a_restored_table_that_differs_is_reported(source: Cluster, tmp_path: Path) -> None:
     def tamper(step: str, rows: int) -> None:
         if step == "checking foreign keys":
-            run(source, "ALTER TABLE copy DISABLE TRIGGER USER", "UPDATE copy SET id = 2")  # as its owner may
+            (guard,) = [obj for obj in source.definitions() if obj.kind == "trigger" and "being_restored" in obj.name]
+            run(source, f"DROP TRIGGER {guard.sql_name}", "UPDATE copy SET id = 2")  # as its owner may
 
     run(source, "CREATE TABLE notes (id int)", "INSERT INTO notes VALUES (1)")
     with pytest.raises(IncompleteRestore, match=r"copy differs from the backup.* drop the table copy"):

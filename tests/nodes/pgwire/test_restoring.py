@@ -55,6 +55,11 @@ issued = credentials.of_this_host()[0]._replace(role="application", expires=date
 records = [issued._replace(serial=f"{number}a", name=f"app{number}") for number in (1, 2)]
 """
 OVERLOAD = "FUNCTION to_json(uuid) RETURNS json RETURN NULL::json"
+DISABLINGS = (
+    "ALTER TABLE orders DISABLE TRIGGER USER",
+    "ALTER TABLE orders DISABLE TRIGGER ALL",
+    "DO $$ BEGIN ALTER TABLE orders DISABLE TRIGGER USER; DELETE FROM orders; END $$",
+)
 ORDERS = Target(table="orders", database="shop")
 
 
@@ -138,12 +143,44 @@ def test_nobody_writes_to_a_table_until_it_is_whole(server, client, keeper, tmp_
             for connection, sql in product((keeper, superuser), (*writes, "TRUNCATE orders")):
                 with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="orders is being restored"):
                     connection.execute(sql)
+            for connection, sql in product((keeper, superuser), DISABLINGS):
+                with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="its triggers stay enabled"):
+                    connection.execute(sql)
         return add_dependents(*arguments)
 
     monkeypatch.setattr(restoring, "_add_dependents", write_and_add_dependents)
     restore_from(client, archive, ORDERS, "orders")
     keeper.execute("INSERT INTO orders (customer) VALUES (1)")
     assert keeper.execute("TABLE orders").rowcount == keeper.execute("TABLE audit").rowcount == 3
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("target", [ORDERS, Target(database="shop")], ids=["table", "database"])
+def test_a_disabled_trigger_stays_so_and_a_disabled_key_comes_back_with_its_orphans(
+    server, admin, client, keeper, tmp_path, target
+):
+    with server.connect(dbname="shop") as superuser:
+        superuser.execute("ALTER TABLE orders DISABLE TRIGGER ALL")
+        superuser.execute("INSERT INTO orders (customer) VALUES (9); DELETE FROM orders WHERE id = 1")
+    before = dumped(server, "shop")
+    archive = back_up(client, tmp_path)
+    if target.table:
+        keeper.execute("DROP TABLE orders CASCADE")
+    else:
+        admin.execute("DROP DATABASE shop WITH (FORCE)")
+    assert statements_in(restore_from(client, archive, target, target.table or "shop").notes) == []
+    assert dumped(server, "shop") == before
+    with server.connect("keeper", dbname="shop") as owner:
+        owner.execute("INSERT INTO orders (customer) VALUES (1)")
+        facts = "SELECT ARRAY(SELECT customer FROM orders ORDER BY 1), (SELECT count(*) FROM audit), id FROM lines"
+        assert owner.execute(facts).fetchall() == [([1, 2, 9], 2, 1)]
+        for sql in (
+            "INSERT INTO orders (customer) VALUES (8)",
+            "ALTER TABLE orders VALIDATE CONSTRAINT orders_customer_fkey",
+            "ALTER TABLE lines VALIDATE CONSTRAINT lines_id_fkey",
+        ):
+            with pytest.raises(psycopg.errors.ForeignKeyViolation):
+                owner.execute(sql)
 
 
 def test_a_database_refuses_writes_while_it_is_restored_and_a_backup_of_that_names_a_way_out(

@@ -3,6 +3,8 @@
 Until the table has its triggers and foreign keys, a write would escape them. Privileges cannot prevent that. The table
 needs its owner early, or a cascade would run that owner's code as `postgres`, and writers need no grants at all. So the
 table is created with a *guard*, a trigger that refuses every statement. The restore's own writes fire no triggers.
+Loaders of fixtures disable all triggers, so nodes/postgres/setup/95-sandbox.sql refuses that. It knows a guard by its
+name.
 
 A backup or a recovery of a moment within a restore keeps the guard, because the table may be incomplete there. So the
 guard's error says how to remove it.
