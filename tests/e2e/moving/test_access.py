@@ -322,7 +322,7 @@ def test_a_backup_is_restored_as_an_open_database_but_not_into_the_closed_one(
 ) -> None:
     archive = back_up(client, tmp_path)
     with pytest.raises((StoreError, BackupError), match=CUTOVER):
-        restore_from(shop, archive, Target(database="shop", table="notes"), "old_notes")
+        restore_from(client, archive, Target(database="shop", table="notes"), "old_notes")
     restore_from(client, archive, Target(database="shop"), "restored")
     assert client.in_database("restored").execute("DELETE FROM notes").row_count == 1
 

@@ -5,6 +5,8 @@ database. Only a *mover's statement* can change it, and such a statement may als
 
 The statements about databases are schema changes. So to commit one together with rows, send each in a call of its own
 within an interactive transaction.
+
+If a move's record is lost, an operator lifts the restriction by submitting `access_change(database, Access.OPEN)`.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ def closed_creation(database: str, move: str, options: str = "") -> Statement:
 def access_change(database: str, access: Access) -> Statement:
     """Returns the statement that gives the database this access. With OPEN, it also forgets the name of its move.
 
-    A stricter access aborts the open transactions that have locks in the database, unless they end within a moment.
+    A stricter access aborts the open transactions that have locks in the database, unless they end within a second.
+    It also rewrites the definitions of all sequences, and raises TooLarge if those exceed 1 MiB (about 2,000 of them).
     """
     sql = f"ALTER DATABASE {Identifier(database).as_string()} {ACCESS_OPTION} '{access}'"
     return mover_statement(DEFAULT_DATABASE, sql)
