@@ -1,0 +1,270 @@
+"""Checks whether a source can be moved, and estimates what that takes. It changes nothing at the source.
+
+The store itself judges the schema and the queries, in a *scratch database*. One check runs at a time, so that database
+has a fixed name, and the next check drops what a killed one has left. The check creates no roles: the built-in
+`postgres` stands for all of them.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+
+from txstore.client import Cluster
+from txstore.errors import LockLost
+from txstore.protocol.namespaces import BUILT_IN
+from txstore.protocol.requests import DatabaseInfo, Statement
+from txstore.protocol.roles import NAME_BYTES
+from txstore.server.moving import record
+from txstore.server.moving.access import find_database
+from txstore.server.moving.errors import MoveError
+from txstore.server.moving.findings import Finding, listed
+from txstore.server.moving.queries import QueryTrial
+from txstore.server.moving.roles import RolePlan, read_roles
+from txstore.server.moving.schema import Outcome, SchemaBuilder, read_database, submit
+from txstore.server.moving.source import catalog, obstacles
+from txstore.server.moving.source.address import Connection, Source, source_errors
+from txstore.server.moving.source.dump import DumpedObject, dump_schema
+
+SCRATCH_DATABASE = "txstore_move_check"
+OTHER_CHECK_WAIT_S = 600.0
+LINE_WIDTH = 118
+
+# The estimates use these rates. An *entry* is a row of a table or of one of its indexes.
+SCHEMA_OBJECTS_PER_S = 100
+COPIED_ENTRIES_PER_S = 20_000
+COPIED_BYTES_PER_S = 5_000_000
+DISK_BYTES_PER_SOURCE_BYTE = 2.0  # for one replica, with its log
+
+_INDEX_COUNTS = "SELECT indrelid, count(*) FROM pg_index WHERE NOT indisprimary GROUP BY 1"
+_ISOLATION = Finding(
+    "The store has PostgreSQL's isolation levels, but SERIALIZABLE takes locks, and a transaction can fail with 40001"
+    " at any level when a node fails. A statement has one minute unless statement_timeout is set.",
+    "Let the application run such a transaction again (docs/reference/isolation.md, docs/how-to/connecting.md).",
+)
+_REMEDIES = {  # by pg_dump's kinds
+    "EXTENSION": "Do without it, and run DROP EXTENSION at the source. docs/reference/sql.md lists the extensions.",
+    "RULE": "Replace the rule with a trigger.",
+    "EVENT TRIGGER": "Run DROP EVENT TRIGGER at the source.",
+    "SEQUENCE": "Change it with ALTER SEQUENCE at the source, for example to NO CYCLE.",
+    "COLLATION": "Use a collation of ICU instead, or install its locale on all hosts of the store.",
+}
+_GENERAL_REMEDY = "Change or drop that at the source. docs/reference/unsupported.md says what works instead."
+
+
+@dataclass
+class Estimate:
+    """Says how large the source is, and what its copy takes. `disk_bytes` counts all replicas."""
+
+    tables: int = 0
+    rows: int = 0
+    source_bytes: int = 0
+    copy_s: float = 0.0
+    disk_bytes: int = 0
+    free_bytes: int = 0
+
+
+@dataclass
+class CheckReport:
+    """The result of a check. The move can go well only without `obstacles`. `facts` say what was tried."""
+
+    obstacles: list[Finding] = field(default_factory=list)
+    differences: list[Finding] = field(default_factory=list)
+    facts: list[str] = field(default_factory=list)
+    estimate: Estimate = field(default_factory=Estimate)
+
+    def lines(self) -> list[str]:
+        """Returns the report for the terminal. It ends with the obstacles, so that these stay on the screen."""
+        estimate = self.estimate
+        expected = [
+            f"The source has {estimate.tables:,} tables with about {estimate.rows:,} rows, in"
+            f" {_size(estimate.source_bytes)} with their indexes.",
+            f"The copy should take about {_duration(estimate.copy_s)}. All replicas together need about"
+            f" {_size(estimate.disk_bytes)} of disk space, and the nodes have {_size(estimate.free_bytes)} free.",
+        ]
+        lines = [line for fact in [*self.facts, *expected] for line in _wrapped(fact, "", "")]
+        for title, findings in (("Differences", self.differences), ("Obstacles", self.obstacles)):
+            lines += ["", f"{title} ({len(findings)}):"] if findings else []
+            for finding in findings:
+                lines += _wrapped(finding.problem, "- ", "  ") + _wrapped(f"Remedy: {finding.remedy}", "  ", "  ")
+        verdict = "Remove the obstacles, and check again." if self.obstacles else "The check has found no obstacle."
+        return [*lines, "", f"{verdict} Nothing was changed at the source."]
+
+
+def quick_obstacles(cluster: Cluster, conn: Connection, database: str) -> list[Finding]:
+    """Returns the obstacles to a new move into `database` that the catalogs of both sides show."""
+    return _name_obstacles(cluster, database) + obstacles.catalog_obstacles(conn)
+
+
+def _name_obstacles(cluster: Cluster, database: str) -> list[Finding]:
+    other_name = "Choose another name with --database NAME."
+    if database in BUILT_IN or database.startswith("txstore_"):
+        return [Finding(f"The name {database} belongs to the store's own databases.", other_name)]
+    if not 0 < len(database.encode()) <= NAME_BYTES:
+        return [Finding(f"The name of a database has 1 to {NAME_BYTES} bytes.", other_name)]
+    if any(move.database == database for move in record.summaries(cluster)):
+        return [Finding(f"A move into {database} exists already.", f"See `txstore move status`. {other_name}")]
+    if find_database(cluster, database) is not None:
+        return [Finding(f"The store has a database {database} already.", f"{other_name} Or drop that database.")]
+    return []
+
+
+def check(cluster: Cluster, source: Source, database: str, show: Callable[[str], None]) -> CheckReport:
+    """Checks a move into `database`. `show` gets a few words whenever the check advances."""
+    report = CheckReport()
+    with source.connect() as conn:
+        with source_errors():
+            conn.execute("SET default_transaction_read_only = on")
+        report.obstacles += quick_obstacles(cluster, conn, database)
+        if not obstacles.is_supported_version(conn):
+            return report
+        role_plan = RolePlan(read_roles(conn), database)
+        report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn), *role_plan.notes()]
+        object_count = _try_in_store(cluster, source, conn, role_plan.admin, report, show)
+        unfit_values, unread_tables = obstacles.value_findings(conn, catalog.list_tables(conn), show)
+        report.obstacles += unfit_values
+        report.differences += unread_tables
+        report.estimate = _estimate_copy(conn, object_count)
+    _estimate_disks(cluster, report)
+    return report
+
+
+def _identity_notes(conn: Connection) -> list[Finding]:
+    tables = catalog.tables_without_identity(conn)
+    problem = (
+        f"These tables have no usable replica identity: {listed(tables)}. The move sets REPLICA IDENTITY FULL until it"
+        " ends, so the source logs more for their updates and deletes."
+    )
+    remedy = "Give a large one a primary key before the move, because each change otherwise searches the whole table."
+    return [Finding(problem, remedy)] if tables else []
+
+
+def _try_in_store(
+    cluster: Cluster, source: Source, conn: Connection, admin: str, report: CheckReport, show: Callable[[str], None]
+) -> int:
+    """Tries the schema and the queries, and adds the findings to the report. Returns the number of objects."""
+    show("reading the source's schema")
+    try:
+        objects = dump_schema(source)
+    except MoveError as error:
+        if not report.obstacles:
+            raise
+        # Missing rights are the usual cause, and the report has them already.
+        report.facts.append(f"The schema and the queries were not tried, because {error}.")
+        return 0
+    properties = read_database(conn)
+    with _scratch_database(cluster, properties.options, show) as scratch:
+        outcome = SchemaBuilder(cluster, scratch, lambda _: admin, show).build(objects)
+        missing = [obj for obj, _ in outcome.refused] + outcome.dependent
+        queries = QueryTrial(cluster, conn, scratch.name, objects, missing)
+        queries.run(show)
+    report.obstacles += _schema_obstacles(outcome) + queries.obstacles
+    report.differences += properties.notes() + outcome.notes() + queries.notes
+    created = len(objects) - len(missing) - len(outcome.left_out)
+    report.facts += [f"The store has accepted {created:,} of the schema's {len(objects):,} objects.", queries.summary]
+    if outcome.dependent:
+        kinds = Counter(obj.kind.lower() for obj in outcome.dependent)
+        counts = ", ".join(f"{kind}: {count:,}" for kind, count in kinds.most_common())
+        report.facts.append(f"{len(outcome.dependent):,} objects were not tried, as they need a refused one ({counts}).")
+    return len(objects)
+
+
+@contextmanager
+def _scratch_database(cluster: Cluster, options: str, show: Callable[[str], None]) -> Iterator[DatabaseInfo]:
+    lock = cluster.lock("txstore move check")
+    if not lock.acquire(blocking=False):
+        show("waiting for another check")
+        if not lock.acquire(timeout=OTHER_CHECK_WAIT_S):
+            raise MoveError("another check is still running, so this one has not begun: try again later")
+    drop = Statement(f"DROP DATABASE IF EXISTS {SCRATCH_DATABASE}")
+    try:
+        submit(cluster, [drop])
+        submit(cluster, [Statement(f"CREATE DATABASE {SCRATCH_DATABASE} {options}")])
+        scratch = find_database(cluster, SCRATCH_DATABASE)
+        if scratch is None:
+            raise MoveError(f"somebody has dropped the database {SCRATCH_DATABASE}: check again")
+        yield scratch
+    finally:
+        try:
+            submit(cluster, [drop])
+        finally:
+            # If another check had taken over, the statements of this one would have failed for lack of their database.
+            with suppress(LockLost):
+                lock.release()
+
+
+def _schema_obstacles(outcome: Outcome) -> list[Finding]:
+    """Returns one obstacle for all objects that the store refuses for the same reason."""
+    by_reason: dict[tuple[str, str], list[DumpedObject]] = defaultdict(list)
+    for obj, error in outcome.refused:
+        if not _is_catalog_obstacle(obj):
+            by_reason[str(error), _REMEDIES.get(obj.kind, _GENERAL_REMEDY)].append(obj)
+    return [
+        Finding(f"The store refuses the {listed(objects)}: {message}.", remedy)
+        for (message, remedy), objects in by_reason.items()
+    ]
+
+
+def _is_catalog_obstacle(obj: DumpedObject) -> bool:
+    """Returns whether `quick_obstacles` has reported the object already."""
+    if obj.kind == "TABLE":
+        return any(clause in obj.statements[0] for clause in ("\nPARTITION BY ", "\nINHERITS ("))
+    return obj.kind in ("ROW SECURITY", "POLICY", "FOREIGN TABLE", "TABLE ATTACH", "INDEX ATTACH")
+
+
+def _estimate_copy(conn: Connection, object_count: int) -> Estimate:
+    sizes = catalog.table_sizes(conn)
+    with source_errors():
+        index_counts: dict[int, int] = dict(conn.execute(_INDEX_COUNTS).fetchall())
+    entries = sum(size.rows * (1 + index_counts.get(oid, 0)) for oid, size in sizes.items())
+    table_bytes = sum(size.table_bytes for size in sizes.values())
+    return Estimate(
+        tables=len(sizes),
+        rows=sum(size.rows for size in sizes.values()),
+        source_bytes=table_bytes + sum(size.index_bytes for size in sizes.values()),
+        copy_s=object_count / SCHEMA_OBJECTS_PER_S + entries / COPIED_ENTRIES_PER_S + table_bytes / COPIED_BYTES_PER_S,
+    )
+
+
+def _estimate_disks(cluster: Cluster, report: CheckReport) -> None:
+    """Completes the estimate, and adds an obstacle if a host lacks the space. The nodes of a host share its disk."""
+    shards = [shard for shard in cluster.shards() if shard.slots]
+    replica_bytes = round(report.estimate.source_bytes * DISK_BYTES_PER_SOURCE_BYTE / len(shards))
+    replica_counts = Counter(node for shard in shards for node in shard.members)
+    needed: Counter[str] = Counter()
+    free: dict[str, int] = {}
+    for node in cluster.status()["nodes"]:
+        host = node["address"].rpartition(":")[0]
+        needed[host] += replica_bytes * replica_counts[node["node"]]
+        if node["free_bytes"] is not None:  # the node is up
+            free[host] = node["free_bytes"]
+    report.estimate.disk_bytes = needed.total()
+    report.estimate.free_bytes = sum(free.values())
+    short = [f"{host} needs {_size(needed[host])} and has {_size(free[host])}" for host in free if needed[host] > free[host]]
+    if short:
+        problem = f"The copy will probably not fit on the nodes' disks: {listed(short)}."
+        report.obstacles.append(Finding(problem, "Enlarge the disks, or add hosts (docs/how-to/growing.md)."))
+
+
+def _wrapped(text: str, first_indent: str, indent: str) -> list[str]:
+    return textwrap.wrap(
+        text,
+        LINE_WIDTH,
+        initial_indent=first_indent,
+        subsequent_indent=indent,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+
+
+def _size(count: int) -> str:
+    return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:,.1f} MB"
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 120:
+        return f"{max(2, round(seconds))} seconds"
+    return f"{seconds / 60:.0f} minutes" if seconds < 7_200 else f"{seconds / 3_600:,.1f} hours"

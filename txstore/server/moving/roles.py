@@ -1,0 +1,250 @@
+"""Decides which role of the store stands for each role of the source, and creates the missing ones.
+
+A role of the store holds for all its databases, so a move must let nobody in:
+
+| the source's role | in the store |
+|---|---|
+| a superuser | is not copied; the built-in role `postgres` gets its objects and privileges |
+| its name is free | is created, with its SCRAM verifier, its settings and its members |
+| an ordinary role of the same kind has its name | is that role, whose password, settings and members stay as they are |
+| its name is reserved, or is that of any other role | gets the database's name in front, as in `shop_admin` |
+
+No attribute but LOGIN is copied, and no membership in a predefined role. The notes tell the user of each such case.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import count
+
+from django.contrib.auth.models import User
+
+from nodes.pgwire import settings as guc
+from txstore.errors import NotSupported, StoreError
+from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, NAME_BYTES, Role, is_reserved, memberships
+from txstore.server.accounts import scram
+from txstore.server.moving.errors import MoveError
+from txstore.server.moving.findings import Finding, listed
+from txstore.server.moving.source.address import Connection, source_errors
+from txstore.server.roles.editor import RoleChange, RoleEditor
+from txstore.server.state import follower, roles
+
+# These predefined roles mean the same on both sides, so they can keep their privileges.
+_SHARED = {"pg_database_owner", *[role.name for role in BUILT_IN if role.name.startswith("pg_")]}
+
+# It finds the roles that own or may use something in this database, and their members. pg_shdepend leaves out the
+# predefined roles and the first superuser. Since PostgreSQL 16, a member may be a mere administrator of its role.
+_ROLES = """
+WITH RECURSIVE here AS (SELECT oid FROM pg_database WHERE datname = current_database()),
+membership AS (
+    SELECT roleid, member FROM pg_auth_members AS granted
+    WHERE coalesce((to_jsonb(granted) ->> 'set_option')::bool OR (to_jsonb(granted) ->> 'inherit_option')::bool, true)
+), used AS (
+    SELECT refobjid AS oid FROM pg_shdepend, here WHERE refclassid = 'pg_authid'::regclass
+        AND (dbid = here.oid OR (classid = 'pg_database'::regclass AND objid = here.oid))
+    UNION SELECT member FROM membership JOIN used ON roleid = used.oid JOIN pg_roles ON pg_roles.oid = roleid
+        WHERE NOT rolsuper
+)
+SELECT rolname, rolsuper, rolcanlogin, coalesce(rolvaliduntil < now(), false),
+    ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM membership WHERE member = pg_roles.oid),
+    ARRAY(SELECT unnest(setconfig) FROM pg_db_role_setting, here
+        WHERE setrole = pg_roles.oid AND setdatabase IN (0, here.oid) ORDER BY setdatabase)
+FROM pg_roles WHERE oid IN (TABLE used) OR oid = 10 ORDER BY rolname"""
+
+
+@dataclass
+class SourceRole:
+    """A role that matters to the source's database. `password` is its hash, or "" if that is hidden or has expired."""
+
+    name: str
+    is_superuser: bool
+    may_log_in: bool
+    member_of: list[str]
+    settings: dict[str, str] = field(repr=False)
+    password: str = field(repr=False)
+
+
+def read_roles(conn: Connection) -> list[SourceRole]:
+    """Returns the roles that own or may use something in the database, and their members."""
+    passwords: dict[str, str | None] = {}
+    with source_errors():
+        ((sees_passwords,),) = conn.execute("SELECT has_table_privilege('pg_authid', 'SELECT')")
+        if sees_passwords:
+            passwords = dict(conn.execute("SELECT rolname, rolpassword FROM pg_authid").fetchall())
+        rows = conn.execute(_ROLES).fetchall()
+    source_roles = []
+    for name, is_superuser, may_log_in, has_expired, member_of, settings in rows:
+        password = "" if has_expired else passwords.get(name) or ""
+        source_roles.append(SourceRole(name, is_superuser, may_log_in, member_of, parse_settings(settings), password))
+    return source_roles
+
+
+def parse_settings(assignments: list[str]) -> dict[str, str]:
+    """Returns the values of texts like "TimeZone=UTC", by their names in lower case. A later one wins."""
+    pairs = [assignment.partition("=") for assignment in assignments]
+    return {name.lower(): value for name, _, value in pairs}
+
+
+def accepted_settings(settings: dict[str, str]) -> dict[str, str]:
+    """Returns those of the settings with which a session of the store can begin."""
+    accepted = {}
+    for name, text in settings.items():
+        try:
+            value = guc.validate_initial(name, text, guc.SessionSettings("", 0))
+        except StoreError:
+            continue
+        accepted[name] = value
+    return accepted
+
+
+class RolePlan:
+    """Maps the source's roles to those of the store. Making a plan changes nothing.
+
+    `admin` is the name of the built-in role that has the privileges of all others.
+    """
+
+    def __init__(self, source_roles: list[SourceRole], database: str) -> None:
+        follower.catch_up()
+        follower.require_filled()
+        self._store_roles = roles.current()
+        self._existing = {role.name: role for role in self._store_roles.values()}
+        self._source_roles = source_roles
+        self._copied = [role for role in source_roles if not role.is_superuser]
+        self.admin = self._store_roles[ADMIN].name
+        self._names = {role.name: self.admin for role in source_roles if role.is_superuser}
+        for role in self._copied:
+            self._names[role.name] = next(name for name in _candidates(role, database) if self._fits(role, name))
+        self._new = [role for role in self._copied if self._names[role.name] not in self._existing]
+
+    def name_of(self, source_name: str) -> str | None:
+        """Returns the name in the store, or None for a predefined role that the store lacks."""
+        return source_name if source_name in _SHARED else self._names.get(source_name)
+
+    def _fits(self, role: SourceRole, name: str) -> bool:
+        """Returns whether the store's role with this name, which may not exist yet, can stand for the source's."""
+        is_other_roles = name != role.name and any(name == other.name for other in self._source_roles)
+        if is_reserved(name) or is_other_roles or name in self._names.values():
+            return False
+        if role.may_log_in and not re.fullmatch(r"[\w.@+-]+", name):  # Django's rule for users
+            return False
+        existing = self._existing.get(name)
+        return existing is None or (self._is_ordinary(existing) and (existing.id < FIRST_GROUP) == role.may_log_in)
+
+    def _is_ordinary(self, role: Role) -> bool:
+        """Returns whether it has no built-in role. Its views and SECURITY DEFINER functions would have those rights."""
+        return min(memberships(self._store_roles, role.id)) >= FIRST_USER
+
+    def create(self) -> None:
+        """Creates the new roles in one transaction, and returns once the nodes know them. Raises a StoreError."""
+        if self._new:
+            follower.change(self._create_all)
+        roles.publish()
+
+    def _create_all(self) -> None:
+        superuser = User.objects.filter(is_superuser=True, is_active=True).first()
+        if superuser is None:
+            raise MoveError("the store has no active superuser, in whose name roles are made: run `createsuperuser`")
+        editor = RoleEditor(superuser.pk, "")
+        for role in self._new:
+            editor.create(self._names[role.name], RoleChange({"login": role.may_log_in}, _password(role)))
+            for setting, value in self._settings(role).items():
+                editor.set_default(self._names[role.name], setting, value)
+        for group in self._new:
+            members = [self._names[role.name] for role in self._copied if group.name in role.member_of]
+            editor.set_membership([self._names[group.name]], members, True)
+
+    def _settings(self, role: SourceRole) -> dict[str, str]:
+        settings = accepted_settings(role.settings)
+        if "role" in settings:
+            assumed = self._names.get(settings.pop("role"), self.admin)
+            if assumed != self.admin:
+                settings["role"] = assumed
+        return settings
+
+    def notes(self) -> list[Finding]:
+        """Returns all in which the roles of the store differ from the source's."""
+        names = self._names
+        new_users = [role for role in self._new if role.may_log_in]
+        cases = [
+            (
+                [role.name for role in self._source_roles if role.is_superuser],
+                f"Superusers are not copied, and the built-in role {self.admin} gets their objects",
+                "If the application logs in as one, create a user for it in the store, in the group writers.",
+            ),
+            (
+                [f"{role.name} becomes {names[role.name]}" for role in self._copied if names[role.name] != role.name],
+                "These roles get other names, because theirs are taken or not allowed in the store",
+                "Use the new names after the cutover, or change them with ALTER ROLE … RENAME TO.",
+            ),
+            (
+                [names[role.name] for role in self._copied if role not in self._new],
+                "These roles exist in the store already. They keep their passwords and their members, and get the"
+                " objects and privileges of the source's roles",
+                "If one belongs to somebody else, rename it in the store before the move.",
+            ),
+            (
+                [names[role.name] for role in new_users if _password(role) is not None],
+                "These users can log in to the store with their passwords, and no pg_hba.conf limits them there",
+                "Use ALTER ROLE … NOLOGIN in the store for those who should not.",
+            ),
+            (
+                [names[role.name] for role in new_users if _password(role) is None],
+                "These users have no password in the store, because the source shows no usable one",
+                "After the start of the move, set one in the store with ALTER ROLE … PASSWORD.",
+            ),
+            (
+                self._missing_memberships(),
+                "These memberships are not copied, because they could give rights beyond this database",
+                "If one is needed, GRANT the role or its privileges in the store.",
+            ),
+            (
+                [
+                    f"{setting} of {role.name}"
+                    for role in self._new
+                    for setting in sorted(role.settings.keys() - self._settings(role).keys())
+                ],
+                "The store does not take these settings of roles",
+                "Make sure that the application works without them.",
+            ),
+        ]
+        return [Finding(f"{problem}: {listed(items)}.", remedy) for items, problem, remedy in cases if items]
+
+    def _missing_memberships(self) -> list[str]:
+        new_names = {role.name for role in self._new}
+        return [
+            f"{role.name} in {group}"
+            for role in self._copied
+            for group in role.member_of
+            if (group in self._names or group.startswith("pg_"))
+            and group not in new_names
+            and not self._is_member(self._names[role.name], self.name_of(group) or "")
+        ]
+
+    def _is_member(self, name: str, group: str) -> bool:
+        if name not in self._existing or group not in self._existing:
+            return False
+        return self._existing[group].id in memberships(self._store_roles, self._existing[name].id)
+
+
+def _candidates(role: SourceRole, database: str) -> Iterator[str]:
+    """Yields the names that the role could have in the store, from the best one on."""
+    yield role.name
+    yield _valid_name(f"{database}_{role.name}")
+    for number in count(1):
+        yield _valid_name(f"moved{number}_{role.name}")
+
+
+def _valid_name(text: str) -> str:
+    return re.sub(r"[^\w.@+-]", "_", text).encode()[:NAME_BYTES].decode(errors="ignore")
+
+
+def _password(role: SourceRole) -> tuple[str, scram.Verifier | None] | None:
+    """Returns the password for a `RoleChange`, or None unless the role is a user whose verifier the store accepts."""
+    if not role.may_log_in or not role.password.startswith("SCRAM-SHA-256$"):
+        return None
+    try:
+        return scram.hash_password(role.password)
+    except NotSupported:  # it has another number of iterations
+        return None

@@ -1,0 +1,357 @@
+"""Creates the store's database with the source's whole schema, on empty tables. The check tries it in the same way.
+
+*Invariant*: an earlier attempt cannot change the database of a later one. Each attempt creates a new database, and its
+statements name that database's namespace. DROP DATABASE cannot have a guard, so a guarded RENAME comes before it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from uuid import uuid4
+
+from psycopg.sql import Identifier
+
+from txstore.client import Cluster
+from txstore.errors import StoreError, TxnOutcome
+from txstore.protocol import lexer
+from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Request, Statement
+from txstore.server.moving.access import Access, closed_creation, find_database, mover_statement
+from txstore.server.moving.errors import MoveError
+from txstore.server.moving.findings import Finding, listed
+from txstore.server.moving.roles import RolePlan, accepted_settings, parse_settings, read_roles
+from txstore.server.moving.source.address import Connection, Source, source_errors
+from txstore.server.moving.source.dump import MOVE_PREFIX, DumpedObject, dump_schema
+
+TIMEOUT_S = 300.0
+BATCH_STATEMENTS = 100
+
+# A batch of these is one change. Others, such as functions, mean something only after the one before has been checked.
+_PLANNED_TOGETHER = {
+    "TABLE", "SEQUENCE", "SEQUENCE OWNED BY", "DEFAULT", "CONSTRAINT", "CHECK CONSTRAINT", "INDEX", "FK CONSTRAINT",
+    "TRIGGER", "ACL", "COMMENT",
+}  # fmt: skip
+_TABLE_PARTS = {"SEQUENCE", "SEQUENCE OWNED BY", "DEFAULT", "CONSTRAINT", "INDEX"}
+# These extensions only serve the administration of a PostgreSQL server.
+_TOOL_EXTENSIONS = {
+    "adminpack", "amcheck", "hypopg", "pageinspect", "pg_buffercache", "pg_freespacemap", "pg_prewarm", "pg_repack",
+    "pg_stat_kcache", "pg_stat_statements", "pg_visibility", "pg_walinspect", "pgaudit", "pgrowlocks", "pgstattuple",
+    "plpgsql",
+}  # fmt: skip
+_REPLICA_IDENTITY = re.compile(r"alter table only \S+ \. \S+ replica identity ")
+_DATABASE = """
+SELECT pg_get_userbyid(datdba), datctype, shobj_description(oid, 'pg_database'), datacl IS NOT NULL,
+    ARRAY(SELECT unnest(setconfig) FROM pg_db_role_setting WHERE setdatabase = pg_database.oid AND setrole = 0)
+FROM pg_database WHERE datname = current_database()"""
+_DATABASE_GRANTS = """
+SELECT CASE WHEN grantee = 0 THEN '' ELSE pg_get_userbyid(grantee) END, is_grantable, string_agg(privilege_type, ', ')
+FROM pg_database, aclexplode(datacl) WHERE datname = current_database() GROUP BY 1, 2 ORDER BY 1, 2"""
+
+RoleNames = Callable[[str], str | None]  # returns the store's name for a role of the source, or None if it has none
+
+
+class SourceDatabase(NamedTuple):
+    """The properties of the source's database itself, which are not in the dump.
+
+    `grants` has the grantee, which is "" for PUBLIC, the grant option and the privileges. It is None for the defaults.
+    """
+
+    owner: str
+    ctype: str
+    comment: str | None
+    settings: dict[str, str]
+    grants: list[tuple[str, bool, str]] | None
+
+    @property
+    def options(self) -> str:
+        """Returns the options of CREATE DATABASE. A linguistic collation would keep the shards from serving ranges."""
+        return "TEMPLATE template0 LOCALE 'C'" if self.ctype in ("C", "POSIX") else "TEMPLATE template0"
+
+    def notes(self) -> list[Finding]:
+        # The values stay out of the text, because a custom setting may be a secret.
+        refused = sorted(self.settings.keys() - self._accepted_settings().keys())
+        problem = f"The store does not take these settings of the database: {listed(refused)}."
+        return [Finding(problem, "Make sure that the application works without them.")] if refused else []
+
+    def _accepted_settings(self) -> dict[str, str]:
+        return accepted_settings({name: value for name, value in self.settings.items() if name != "role"})
+
+    def statements(self, database: str, name_of: RoleNames) -> list[str]:
+        """Returns the statements that give these properties to a database of the store."""
+        target = f"DATABASE {_quoted(database)}"
+        statements = [f"ALTER {target} OWNER TO {_quoted(owner)}"] if (owner := name_of(self.owner)) else []
+        for setting, text in self._accepted_settings().items():
+            values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
+            statements.append(f"ALTER {target} SET {_quoted(setting)} TO {', '.join(map(_literal, values))}")
+        if self.comment:
+            statements.append(f"COMMENT ON {target} IS {_literal(self.comment)}")
+        if self.grants is not None:
+            statements.append(f"REVOKE ALL ON {target} FROM PUBLIC")
+        for source_name, is_grantable, privileges in self.grants or []:
+            # To the store, the quoted name "public" means PUBLIC too.
+            if grantee := name_of(source_name) if source_name else "public":
+                option = " WITH GRANT OPTION" if is_grantable else ""
+                statements.append(f"GRANT {privileges} ON {target} TO {_quoted(grantee)}{option}")
+        return statements
+
+
+def read_database(conn: Connection) -> SourceDatabase:
+    with source_errors():
+        ((owner, ctype, comment, has_grants, settings),) = conn.execute(_DATABASE)
+        grants = conn.execute(_DATABASE_GRANTS).fetchall() if has_grants else None
+    return SourceDatabase(owner, ctype, comment, parse_settings(settings), grants)
+
+
+def copy_schema(
+    cluster: Cluster,
+    source: Source,
+    snapshot_name: str,
+    name: str,
+    database: str,
+    guard: Statement,
+    show: Callable[[str], None],
+) -> list[str]:
+    """Creates the CLOSED database of the move `name` anew, with the schema of the snapshot. Returns notes for the user.
+
+    Raises MoveError if the database belongs to somebody else, or if the store refuses an object.
+    """
+    existing = find_database(cluster, database)
+    if existing is not None and (existing.move != name or existing.access != Access.CLOSED):
+        raise MoveError(
+            f"the store has a database {database} that this move has not created, and it stays as it is: abandon the"
+            " move, and start another one with --database NAME"
+        )
+    show("reading the source's schema")
+    objects = dump_schema(source, snapshot_name)
+    with source.connect() as conn:
+        properties = read_database(conn)
+        role_plan = RolePlan(read_roles(conn), database)
+    drop_database(cluster, database, guard)
+    submit(cluster, [closed_creation(database, name, properties.options)])
+    created = find_database(cluster, database)
+    # If the guard still holds, no later attempt has replaced the database before it was looked up.
+    submit(cluster, [guard])
+    if created is None:
+        raise MoveError(f"the database {database} was dropped just after it was created: start the move again")
+    role_plan.create()
+    outcome = SchemaBuilder(cluster, created, role_plan.name_of, show).build(objects)
+    if outcome.refused:
+        obj, error = outcome.refused[0]
+        raise MoveError(
+            f"the store refuses the {obj} ({error}): run `txstore move abandon`, and then `txstore move check`, which"
+            " lists all obstacles with their remedies"
+        )
+    for sql in properties.statements(database, role_plan.name_of):
+        submit(cluster, [mover_statement(database, sql, namespace=created.namespace)])
+    return [str(note) for note in [*role_plan.notes(), *properties.notes(), *outcome.notes()]]
+
+
+def drop_database(cluster: Cluster, database: str, guard: Statement | None = None) -> None:
+    """Drops the database if a move has created it and it is CLOSED. Any other one stays, because it may be in use."""
+    doomed = _quoted(f"txstore_dropped_{hashlib.sha256(database.encode()).hexdigest()[:16]}")
+    drop = mover_statement(DEFAULT_DATABASE, f"DROP DATABASE IF EXISTS {doomed}")
+    submit(cluster, [drop])  # an earlier call may have been killed after its RENAME
+    existing = find_database(cluster, database)
+    if existing is None or existing.access != Access.CLOSED:
+        return
+    with cluster.transaction(TIMEOUT_S) as txn:
+        if guard is not None:
+            txn.submit([guard])
+        txn.submit([mover_statement(DEFAULT_DATABASE, f"ALTER DATABASE {_quoted(database)} RENAME TO {doomed}")])
+    submit(cluster, [drop])
+
+
+def submit(cluster: Cluster, statements: list[Statement]) -> None:
+    cluster.submit(Request(statements, round(TIMEOUT_S * 1000), key=str(uuid4())))
+
+
+def is_refusal(error: StoreError) -> bool:
+    """Returns whether the error is about the statements, and not about the state of the cluster."""
+    is_final = not error.info.retryable and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
+    # These sqlstates mean that the database is gone, or that the request was cancelled.
+    return is_final and error.info.code != "forbidden" and error.info.sqlstate not in ("3D000", "57014")
+
+
+@dataclass
+class Outcome:
+    """Lists the objects that were not created.
+
+    The `refused` ones are obstacles, and the `dependent` ones need one of these. The application does not need those
+    that were `left_out`.
+    """
+
+    refused: list[tuple[DumpedObject, StoreError]] = field(default_factory=list)
+    dependent: list[DumpedObject] = field(default_factory=list)
+    left_out: list[DumpedObject] = field(default_factory=list)
+
+    def notes(self) -> list[Finding]:
+        problem = f"The store has no use for these objects, so they are left out: {listed(self.left_out)}."
+        return [Finding(problem, "Only tools for PostgreSQL's administration may miss them.")] if self.left_out else []
+
+
+class SchemaBuilder:
+    """Creates the objects of one dump in a database of the store, and goes on after those that it refuses.
+
+    It sends them in batches, and splits a refused batch until it has found the objects at fault.
+    """
+
+    def __init__(self, cluster: Cluster, database: DatabaseInfo, name_of: RoleNames, show: Callable[[str], None]) -> None:
+        self._cluster = cluster
+        self._database = database
+        self._name_of = name_of
+        self._show = show
+        self._outcome = Outcome()
+        self._statements: dict[int, list[Statement]] = {}
+        self._failed_ids: set[int] = set()  # of the refused objects and their dependents
+        self._left_out_ids: set[int] = set()
+
+    def build(self, objects: list[DumpedObject]) -> Outcome:
+        """Raises a StoreError only if the cluster does not serve."""
+        kinds = {obj.id: obj.kind for obj in objects}
+        wanted = []
+        for obj in _with_parts_after_tables(objects):
+            if _is_foreign_acl(obj, kinds):
+                self._outcome.left_out.append(obj)
+            elif statements := self._translated(obj):
+                self._statements[obj.id] = statements
+                wanted.append(obj)
+        done = 0
+        for batch in self._batches(wanted):
+            self._show(f"creating the schema: {done:,} of {len(wanted):,} objects")
+            self._create(batch)
+            done += len(batch)
+        return self._outcome
+
+    def _translated(self, obj: DumpedObject) -> list[Statement]:
+        """Returns the object's statements for the store, with the store's names of the roles."""
+        statements = []
+        grantor = ""
+        for sql in obj.statements:
+            words = lexer.words_of(sql)
+            # The fence of another move is an obstacle of its own.
+            if _REPLICA_IDENTITY.match(words) or ("TRIGGER" in obj.kind and f" function {MOVE_PREFIX}" in words):
+                continue
+            if words.startswith("set session authorization "):
+                grantor = self._name_of(lexer.name(lexer.tokenize(sql)[-1].text)) or ""
+            elif words == "reset session authorization":
+                grantor = ""
+            elif (renamed := _with_role_names(sql, self._name_of)) is not None:
+                context = {"namespace": self._database.namespace, "search_path": (), "checks_bodies": False}
+                statements.append(mover_statement(self._database.name, renamed, role=grantor, **context))
+        return statements
+
+    def _is_planned_together(self, obj: DumpedObject) -> bool:
+        # One change has one role.
+        return obj.kind in _PLANNED_TOGETHER and not any(part.context.role for part in self._statements[obj.id])
+
+    def _batches(self, objects: list[DumpedObject]) -> list[list[DumpedObject]]:
+        batches: list[list[DumpedObject]] = []
+        size = 0
+        previous = None
+        for obj in objects:
+            # Foreign keys get batches of their own, because an existing table cannot refer to a new one in one change.
+            category = (self._is_planned_together(obj), obj.kind == "FK CONSTRAINT")
+            limit = 3 * BATCH_STATEMENTS if obj.kind in _TABLE_PARTS else BATCH_STATEMENTS
+            if category != previous or size >= limit:
+                batches.append([])
+                size = 0
+            batches[-1].append(obj)
+            size += len(self._statements[obj.id])
+            previous = category
+        return batches
+
+    def _create(self, batch: list[DumpedObject]) -> None:
+        batch = [obj for obj in batch if not self._skips(obj)]
+        if not batch:
+            return
+        statements = [statement for obj in batch for statement in self._statements[obj.id]]
+        # An object is refused only if it fails in the ordinary way, one statement after the other.
+        statements[0].begins_one_change = len(batch) > 1 and self._is_planned_together(batch[0])
+        try:
+            submit(self._cluster, statements)
+        except StoreError as error:
+            if not is_refusal(error):
+                raise
+            if len(batch) == 1:
+                self._on_refused(batch[0], error)
+            else:
+                self._create(batch[: len(batch) // 2])
+                self._create(batch[len(batch) // 2 :])
+
+    def _skips(self, obj: DumpedObject) -> bool:
+        """Returns whether the object needs one that is missing, and records that."""
+        if not self._failed_ids.isdisjoint(obj.needs):
+            self._failed_ids.add(obj.id)
+            self._outcome.dependent.append(obj)
+            return True
+        return obj.kind == "COMMENT" and not self._left_out_ids.isdisjoint(obj.needs)
+
+    def _on_refused(self, obj: DumpedObject, error: StoreError) -> None:
+        if obj.kind in ("COMMENT", "STATISTICS") or (obj.kind == "EXTENSION" and obj.name in _TOOL_EXTENSIONS):
+            self._left_out_ids.add(obj.id)
+            self._outcome.left_out.append(obj)
+        else:
+            self._failed_ids.add(obj.id)
+            self._outcome.refused.append((obj, error))
+
+
+def _with_parts_after_tables(objects: list[DumpedObject]) -> list[DumpedObject]:
+    """Moves the keys, indexes and sequences to right after their tables.
+
+    In its table's change, an index needs no pass over the rows, and a primary key no copy of the table.
+    """
+    positions: dict[int, int] = {}
+    kinds = {obj.id: obj.kind for obj in objects}
+    for position, obj in enumerate(objects):
+        needs = [id for id in obj.needs if id in kinds]
+        # The body of a function may need objects that the dump does not list as dependencies.
+        calls_function = any(kinds[id] == "FUNCTION" for id in needs)
+        if obj.kind in _TABLE_PARTS and needs and not calls_function and all(id in positions for id in needs):
+            positions[obj.id] = max(positions[id] for id in needs)
+        else:
+            positions[obj.id] = position
+    return sorted(objects, key=lambda obj: positions[obj.id])
+
+
+def _is_foreign_acl(obj: DumpedObject, kinds: dict[int, str]) -> bool:
+    """Returns whether it has privileges on an object of PostgreSQL or of an extension. The store fixes those itself."""
+    if obj.kind != "ACL":
+        return False
+    if obj.name.startswith("SCHEMA "):
+        return obj.name in ("SCHEMA pg_catalog", "SCHEMA information_schema")
+    return all(kinds.get(id, "SCHEMA") in ("SCHEMA", "EXTENSION") for id in obj.needs)
+
+
+def _with_role_names(sql: str, name_of: RoleNames) -> str | None:
+    """Replaces the names of the roles in a statement of pg_dump. Returns None if one has no name in the store."""
+    tokens = lexer.tokenize(sql)
+    texts = [token.text for token in tokens]
+    if texts[0] in ("grant", "revoke") or texts[:3] == ["alter", "default", "privileges"]:
+        # TO, FROM and FOR are reserved words, so no name is mistaken for them.
+        positions = [at + 1 for at, text in enumerate(texts) if text in ("to", "from")]
+        positions += [at + 2 for at in range(len(texts)) if texts[at : at + 2] == ["for", "role"]]
+    elif texts[0] == "alter" and texts[-3:-1] == ["owner", "to"]:
+        positions = [len(texts) - 1]
+    else:
+        return sql
+    for position in sorted(positions, reverse=True):
+        token = tokens[position]
+        if token.text != "public":
+            name = name_of(lexer.name(token.text))
+            if name is None:
+                return None
+            sql = sql[: token.start] + _quoted(name) + sql[token.end :]
+    return sql
+
+
+def _quoted(name: str) -> str:
+    return Identifier(name).as_string()
+
+
+def _literal(text: str) -> str:
+    """Returns a plain string constant. The statements about databases do not take psycopg's form with escapes."""
+    return "'" + text.replace("'", "''") + "'"
