@@ -13,7 +13,7 @@ from msgspec.structs import asdict, replace
 from nodes.sql.schema import BIGINT, ColumnDef, DatabaseDef, EntryKind, Locale, TableDef, literal, quote
 from txstore.errors import BadRequest
 from txstore.protocol.database_commands import schemas_in, set_locale_sql
-from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, marker_name
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
 
 DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
@@ -95,6 +95,15 @@ def require_database(lookup: Callable[[str], TableDef | None], name: str, namesp
     return entry
 
 
+def next_markers(database: TableDef) -> tuple[str, ...]:
+    """Returns the name of the marker that appears if the database is renamed, dropped or given a stricter access.
+
+    A built-in database has none.
+    """
+    detail = database_def(database)
+    return () if database.short_name in BUILT_IN else (marker_name(detail.namespace, detail.renames),)
+
+
 def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) -> dict[str, str]:
     """Returns the settings with which the sessions of a database begin.
 
@@ -115,4 +124,7 @@ def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
 def database_info(lookup: Callable[[str], TableDef | None], entry: TableDef) -> DatabaseInfo:
     """Returns what a session must know of its database."""
     detail = database_def(entry)
-    return DatabaseInfo(entry.short_name, detail.namespace, detail.allows_connections, session_defaults(lookup, entry))
+    settings = session_defaults(lookup, entry)
+    return DatabaseInfo(
+        entry.short_name, detail.namespace, detail.allows_connections, settings, detail.access, detail.move
+    )

@@ -39,6 +39,7 @@ from nodes.postgres.planning.creation import context_of_block, read_creation, re
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
+from nodes.sql.access import write_refusal
 from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.database_prefixes import without_database
@@ -102,10 +103,12 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     sql, style, in_pages, database.times, database.context = key
     try:
         if style == ParameterStyle.SAVED_ROWS:
-            return _plan_restore(database, sql)
-        plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
-        numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
-        plan.generic_text = generic_text(numbered)
+            plan = _plan_restore(database, sql)
+        else:
+            plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+            numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
+            plan.generic_text = generic_text(numbered)
+        _deny_if_closed(database, plan)
         return plan
     finally:
         database.times = DEFAULT_TIMES
@@ -183,6 +186,18 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
     return plan
+
+
+def _deny_if_closed(database: EmbeddedDatabase, plan: Plan) -> None:
+    """Gives the plan a `denial` if it writes to a database that a move has closed.
+
+    What its code writes shows only when that runs (nodes/gateway/execution/code.py).
+    """
+    if plan.denial is not None or plan.is_explained:
+        return
+    names = plan.changed + ([] if plan.gathered is None else plan.gathered.changed_names)
+    if (refusal := write_refusal(database.entries.database, database.context, names)) is not None:
+        plan.denial = refusal.info
 
 
 def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
