@@ -226,6 +226,7 @@ class Statement(msgspec.Struct, array_like=True):
     is_copy: bool = False  # it is a COPY of `load` or `unload` (nodes/gateway/copy_requests.py)
     cluster_rows: dict[str, str] | None = None  # the rows of statistics views, as `ClusterRows.sets`
     application: str = ""  # the application_name of its SQL session, for the statistics
+    begins_one_change: bool = False  # a mover's DDL is planned together with the rest of its request, which is faster
 
 
 class Request(msgspec.Struct, array_like=True):

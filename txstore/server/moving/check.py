@@ -31,6 +31,7 @@ from txstore.server.moving.source.dump import DumpedObject, dump_schema
 
 SCRATCH_DATABASE = "txstore_move_check"
 OTHER_CHECK_WAIT_S = 600.0
+LOCK_TTL_S = 15.0  # a check waits this long after one that was killed
 LINE_WIDTH = 118
 
 # The estimates use these rates. An *entry* is a row of a table or of one of its indexes.
@@ -168,13 +169,15 @@ def _try_in_store(
     if outcome.dependent:
         kinds = Counter(obj.kind.lower() for obj in outcome.dependent)
         counts = ", ".join(f"{kind}: {count:,}" for kind, count in kinds.most_common())
-        report.facts.append(f"{len(outcome.dependent):,} objects were not tried, as they need a refused one ({counts}).")
+        report.facts.append(
+            f"{len(outcome.dependent):,} objects were not tried, as they need a refused one ({counts})."
+        )
     return len(objects)
 
 
 @contextmanager
 def _scratch_database(cluster: Cluster, options: str, show: Callable[[str], None]) -> Iterator[DatabaseInfo]:
-    lock = cluster.lock("txstore move check")
+    lock = cluster.lock("txstore move check", LOCK_TTL_S)
     if not lock.acquire(blocking=False):
         show("waiting for another check")
         if not lock.acquire(timeout=OTHER_CHECK_WAIT_S):
@@ -183,6 +186,8 @@ def _scratch_database(cluster: Cluster, options: str, show: Callable[[str], None
     try:
         submit(cluster, [drop])
         submit(cluster, [Statement(f"CREATE DATABASE {SCRATCH_DATABASE} {options}")])
+        # The source's SECURITY DEFINER functions will belong to `postgres` here, so ordinary users must stay out.
+        submit(cluster, [Statement(f"REVOKE ALL ON DATABASE {SCRATCH_DATABASE} FROM PUBLIC")])
         scratch = find_database(cluster, SCRATCH_DATABASE)
         if scratch is None:
             raise MoveError(f"somebody has dropped the database {SCRATCH_DATABASE}: check again")
@@ -243,7 +248,9 @@ def _estimate_disks(cluster: Cluster, report: CheckReport) -> None:
             free[host] = node["free_bytes"]
     report.estimate.disk_bytes = needed.total()
     report.estimate.free_bytes = sum(free.values())
-    short = [f"{host} needs {_size(needed[host])} and has {_size(free[host])}" for host in free if needed[host] > free[host]]
+    short = [
+        f"{host} needs {_size(needed[host])} and has {_size(free[host])}" for host in free if needed[host] > free[host]
+    ]
     if short:
         problem = f"The copy will probably not fit on the nodes' disks: {listed(short)}."
         report.obstacles.append(Finding(problem, "Enlarge the disks, or add hosts (docs/how-to/growing.md)."))

@@ -49,7 +49,12 @@ class QueryTrial:
     """
 
     def __init__(
-        self, cluster: Cluster, conn: Connection, database: str, objects: list[DumpedObject], missing: list[DumpedObject]
+        self,
+        cluster: Cluster,
+        conn: Connection,
+        database: str,
+        objects: list[DumpedObject],
+        missing: list[DumpedObject],
     ) -> None:
         self.obstacles: list[Finding] = []
         self.notes: list[Finding] = []

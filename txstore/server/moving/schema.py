@@ -199,7 +199,9 @@ class SchemaBuilder:
     It sends them in batches, and splits a refused batch until it has found the objects at fault.
     """
 
-    def __init__(self, cluster: Cluster, database: DatabaseInfo, name_of: RoleNames, show: Callable[[str], None]) -> None:
+    def __init__(
+        self, cluster: Cluster, database: DatabaseInfo, name_of: RoleNames, show: Callable[[str], None]
+    ) -> None:
         self._cluster = cluster
         self._database = database
         self._name_of = name_of

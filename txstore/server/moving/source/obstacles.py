@@ -97,7 +97,8 @@ _OBSTACLES = [
         "Run GRANT USAGE ON SCHEMA {names} TO {role}.",
     ),
     _Rule(
-        """SELECT DISTINCT name FROM relations, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE,TRIGGER}'::text[]) AS needed
+        """SELECT DISTINCT name
+        FROM relations, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE,TRIGGER}'::text[]) AS needed
         WHERE CASE WHEN NOT pg_has_role(relowner, 'USAGE') THEN false
             WHEN relkind = 'r' THEN NOT has_table_privilege(oid, needed)
             WHEN relkind = 'S' AND needed IN ('SELECT', 'UPDATE') THEN NOT has_sequence_privilege(oid, needed) END""",
@@ -152,7 +153,7 @@ _DIFFERENCES = [
             OR (to_jsonb(db) ->> 'datlocprovider' IS DISTINCT FROM 'b' AND datcollate !~* '^(C|POSIX|C.UTF-?8)$'))""",
         "The source sorts texts by the collation {names}. The store's database sorts them by their bytes, so 'Z' comes"
         " before 'a', in ORDER BY and in comparisons.",
-        'Where the order matters, give the column or the query a collation such as COLLATE "und-x-icu" before the move.',
+        'Where the order matters, give the column or the query a COLLATE, such as "und-x-icu", before the move.',
     ),
     _Rule(
         """SELECT DISTINCT collname FROM pg_attribute JOIN relations ON relations.oid = attrelid
@@ -209,7 +210,7 @@ _DIFFERENCES = [
     ),
     _Rule(
         "SELECT gid FROM pg_prepared_xacts",
-        "The move cannot begin while prepared transactions are open, and the store has no PREPARE TRANSACTION: {names}.",
+        "The move cannot begin while these transactions are prepared, and the store has no such ones: {names}.",
         "End them with COMMIT PREPARED or ROLLBACK PREPARED.",
     ),
     _Rule(
@@ -294,7 +295,9 @@ def value_findings(
         problem = f"A row of the store has at most {MAX_ROW_BYTES >> 20} MiB, and some are larger: {listed(too_large)}."
         obstacles.append(Finding(problem, "Find them with octet_length, and split them or keep their values in files."))
     if out_of_range:
-        problem = f"The store's dates lie in the years 1 to 9999, and those of some rows do not: {listed(out_of_range)}."
+        problem = (
+            f"The store's dates lie in the years 1 to 9999, and some rows' dates do not: {listed(out_of_range)}."
+        )
         obstacles.append(Finding(problem, "Correct them, or use 'infinity' and '-infinity'."))
     problem = f"The check has not read the rows of these tables, for lack of rights or time: {listed(unread)}."
     remedy = f"The copy stops at a row of over {MAX_ROW_BYTES >> 20} MiB, or with a date outside the years 1 to 9999."
