@@ -22,6 +22,7 @@ from txstore.server.moving.source.obstacles import catalog_obstacles
 
 MOVE = "txstore_move_00000001"
 RUN_S = 300
+SETTINGS = ("fsync=off", "wal_level=logical", "shared_preload_libraries=pg_stat_statements")
 PRELUDE = f"""
 import json
 from txstore.errors import StoreError
@@ -54,8 +55,7 @@ def copied(address, database, guard=None):
 
 @pytest.fixture(scope="module")
 def source_server() -> Iterator[str]:
-    settings = ("fsync=off", "wal_level=logical", "shared_preload_libraries=pg_stat_statements")
-    with postgres.server(*settings, binaries=postgres.BINARIES_15) as address:
+    with postgres.server(*SETTINGS, binaries=postgres.BINARIES_15) as address:
         execute(address, schema_sources.ROLES)
         yield address
 
@@ -134,7 +134,7 @@ def test_each_obstacle_is_listed_once(server: SqlServer, source_server: str) -> 
     expected = [
         "name postgres", "extension cube", "rule public.fine kept", "first_wheel, sequence public.second_wheel",
         "public.scratch", "public.events", "public.heir", "public.secrets", "large objects", "txstore_move_0123abcd",
-        "SELECT ctid", "SELECT txid_current", "larger: 1 in public.fine", "do not: 1 in public.fine",
+        "SELECT ctid", "SELECT txid_current", "SELECT lo_create", "larger: 1 in public.fine", "not: 1 in public.fine",
     ]  # fmt: skip
     assert sorted(the_one(report["obstacles"], text) for text in expected) == sorted(report["obstacles"])
     assert "were not tried, as they need a refused one" in report["text"]
@@ -218,3 +218,18 @@ def test_two_hundred_tables_are_copied(server: SqlServer, source_server: str) ->
 
     assert isinstance(notes, list), notes
     assert definitions(make_conninfo(**{**server.options(), "dbname": "wide"})) == definitions(address)
+
+
+@pytest.mark.long
+def test_postgresql_18_with_a_linguistic_collation_has_only_differences(server: SqlServer) -> None:
+    with postgres.server(*SETTINGS, "timezone=Asia/Tokyo") as source_server:
+        creation = "CREATE DATABASE shop TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'de'"
+        execute(source_server, schema_sources.ROLES, creation)
+        address = make_conninfo(source_server, dbname="shop")
+        execute(address, schema_sources.SHOP, "ALTER DATABASE shop RESET timezone", *schema_sources.SHOP_QUERIES)
+
+        report = evaluate(server, f"checked({address!r}, 'checked')")
+
+    assert report["obstacles"] == []
+    assert "the collation de." in the_one(report["differences"], "by their bytes")
+    assert "Asia/Tokyo" in the_one(report["differences"], "other settings")
