@@ -243,7 +243,7 @@ class SchemaBuilder:
                 grantor = ""
             elif (renamed := _with_role_names(sql, self._name_of)) is not None:
                 context = {"namespace": self._database.namespace, "search_path": (), "checks_bodies": False}
-                statements.append(mover_statement(self._database.name, renamed, role=grantor, **context))
+                statements.append(mover_statement(self._database.name, renamed, (), role=grantor, **context))
         return statements
 
     def _is_planned_together(self, obj: DumpedObject) -> bool:
