@@ -52,7 +52,7 @@ def user_objects(definitions: Iterable[DefinitionVersion], kind: str, prefix: st
         and not version.is_staged
         and not schema.is_materialized(version.object)
         and not temporary.schema_of(version.object.name)
-        and schema.is_users_name(version.object.name)
+        and schema.is_users_name(version.object.local_name)
     }
 
 

@@ -45,8 +45,8 @@ INSERT INTO {position} VALUES ({ts})"""
 
 
 def begin(conn: Connection, name: str, ts: int) -> None:
-    """Records that the source has the rows which the store had at `ts`. With NO_POSITION, the next `catch_up` of any
-    WayBack makes all rows of the source equal to the store's.
+    """Records that the source has the rows which the store had at `ts`. With NO_POSITION, the first `catch_up` of a
+    new WayBack makes all rows of the source equal to the store's.
     """
     with source_errors(), conn.transaction():
         conn.execute(SQL(_BEGIN).format(name=name, position=Identifier(name, POSITION_TABLE), ts=ts))
