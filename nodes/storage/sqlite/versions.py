@@ -8,6 +8,7 @@ copies that schema changes are filling. The *horizon* is the oldest timestamp wh
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -16,7 +17,8 @@ from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, FeedPart, FeedScan, Tab
 from nodes.sql.versions import RowConverter, definition_version
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.feed import ChangeScanner, size_of
-from nodes.storage.sqlite.spills import read_timestamp
+from nodes.storage.sqlite.layout import COMMITTED
+from nodes.storage.sqlite.spills import hidden_between, read_timestamp
 from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.versions import CATALOG_SHARD, VersionScan, VersionsPage
@@ -84,7 +86,9 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
     size = 0
     limit = PAGE_ROWS if scan.cursor else min(PAGE_ROWS, FIRST_PAGE_ROWS)
     for id in sorted(scan.tables):
-        if id < cursor.table or (table := _materialized(connection, id)) is None:
+        if id < cursor.table or (scan.after and _is_unchanged(connection, id, scan.after, until)):
+            continue
+        if (table := _materialized(connection, id)) is None:
             continue
         # `_feed_scan` continues within the commit at `start.ts`, so a new table starts with the first possible commit.
         start = cursor if id == cursor.table else _Cursor(id, scan.after + 1)
@@ -103,6 +107,26 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
                 page.next = msgspec.msgpack.encode(_Cursor(id, ts if scan.after else 1, key))
                 return page
     return page
+
+
+def _is_unchanged(connection: SqliteConnection, id: int, after: int, until: int) -> bool:
+    """Returns True only if the table has no changes in `(after, until]`.
+
+    The archiver and the way back of a move ask about all tables again and again, and most are idle. Scanning an idle
+    table was measured at 130 µs, and this test at 12 µs.
+    """
+    rows = list(connection.execute("SELECT definition FROM engine_tables WHERE id = ? AND laid_out", (id,)))
+    if not rows or list(connection.execute(_later_version_query(rows[0][0]), (after,))):
+        return False
+    return not hidden_between(connection, id, after, until)  # the versions of a spill are older than their commit
+
+
+@lru_cache(maxsize=2_000)
+def _later_version_query(definition: bytes) -> str:
+    """Returns the query that finds a row if any version of this table begins or ends after a timestamp."""
+    table = msgspec.msgpack.decode(definition, type=TableDef).physical
+    current = f"SELECT 1 FROM {table} WHERE {COMMITTED} AND _ts > ?1"
+    return f"{current} UNION ALL SELECT 1 FROM {table}__history WHERE _end > ?1 LIMIT 1"
 
 
 def _materialized(connection: SqliteConnection, id: int) -> TableDef | None:
