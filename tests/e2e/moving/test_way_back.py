@@ -19,6 +19,7 @@ from txstore.errors import ConstraintViolation, SnapshotTooOld
 from txstore.server.moving import reading, verify, way_back
 from txstore.server.moving.changes import SequenceValue
 from txstore.server.moving.errors import Diverged, SchemaChanged
+from txstore.server.moving.source.snapshots import open_snapshot
 
 SHOP = [
     'CREATE SCHEMA "Back Office"',
@@ -214,7 +215,7 @@ def test_a_truncate_comes_back_without_waiting_for_readers(twins: Twins) -> None
     twins.commit("UPDATE notes SET body = 'before'")
     twins.commit("TRUNCATE notes, tags RESTART IDENTITY CASCADE", "INSERT INTO notes VALUES (2, 'within')")
     twins.commit("INSERT INTO orders (note) VALUES (2)")
-    with twins.snapshot() as reader:
+    with open_snapshot(twins.source) as reader:
         assert reader.execute("SELECT count(*) FROM public.notes").fetchall() == [(50,)]
         mover.catch_up()
         assert reader.execute("SELECT count(*) FROM public.orders").fetchall() == [(2,)]
@@ -332,7 +333,13 @@ def test_large_transactions_and_values_come_back_across_splits(postgres: str, tm
     ):
         twins.create(NOTES)
         mover = twins.way_back()
-        twins.commit("INSERT INTO tags SELECT n % 5000, 1 FROM generate_series(1, 12000) AS n")
+        with twins.store.transaction() as txn:
+            txn.execute("INSERT INTO tags SELECT n % 5000, 1 FROM generate_series(1, 12000) AS n")
+            txn.execute("UPDATE tags SET weight = 3 WHERE weight = 1")
+            mover.catch_up()  # the position is now above the spilled rows, and below their commit
+        mover.catch_up()
+        twins.assert_equal()
+        twins.commit("UPDATE tags SET weight = 4")
         for id in range(1, 5):
             twins.commit(f"UPDATE notes SET body = repeat('\"\\', 400000) WHERE id = {id}")
         node.split("s1")
@@ -370,7 +377,7 @@ def test_expired_history_is_replaced_and_verify_keeps_its_own(postgres: str, tmp
             client.execute("UPDATE clock SET n = n + 1")
             time.sleep(0.1)
 
-    short = {"history_kept_ms": 3_000, "watermark_every_ms": 200, "hold_every_ms": 200}
+    short = {"history_kept_ms": 3_000, "watermark_every_ms": 200}
     with (
         running_cluster(tmp_path, short, nodes=1, shards=1, replicas=1) as node,
         node.client() as client,

@@ -11,20 +11,16 @@ from uuid import uuid4
 import psycopg
 from psycopg.conninfo import make_conninfo
 
+from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.server.moving import reading, verify, way_back
 from txstore.server.moving.changes import Table
 from txstore.server.moving.source.address import Connection, Source
+from txstore.server.moving.source.catalog import list_tables
+from txstore.server.moving.source.fence import raise_fence
+from txstore.server.moving.source.snapshots import open_snapshot
 
 NAME = "txstore_move_0123abcd"
-_TABLES = """
-SELECT class.oid, nspname, relname,
-    ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = class.oid AND attnum > 0 AND NOT attisdropped
-        AND attgenerated = '' ORDER BY attnum),
-    ARRAY(SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
-        WHERE indrelid = class.oid AND indisprimary AND indimmediate)
-FROM pg_class AS class JOIN pg_namespace ON pg_namespace.oid = relnamespace
-WHERE relkind = 'r' AND nspname NOT IN ('pg_catalog', 'information_schema') ORDER BY 2, 3"""
 
 
 class Twins:
@@ -40,13 +36,13 @@ class Twins:
         self.tables: list[Table] = []
 
     def create(self, statements: Sequence[str]) -> None:
-        """Runs the statements on both sides, and begins the way back."""
+        """Runs the statements on both sides, raises the fence, and begins the way back."""
         for sql in statements:
             self.application.execute(sql)
         self.commit(*statements)
-        rows = self.conn.execute(_TABLES)
-        self.tables = [Table(oid, schema, name, tuple(columns), tuple(key)) for oid, schema, name, columns, key in rows]
-        self.conn.execute(f"CREATE SCHEMA {NAME}")
+        self.tables = list_tables(self.conn)
+        raise_fence(self.conn, NAME, TIMEOUT_S)
+        self.application.execute(f"SET txstore.mover = '{NAME}'")  # so that a test can falsify the source
         way_back.begin(self.conn, NAME, reading.now(self.cluster))
 
     def commit(self, *statements: str) -> int:
@@ -73,14 +69,8 @@ class Twins:
             in_store = Counter(text for (text,) in self.store.stream(sql, as_of=ts))
             assert Counter(text for (text,) in self.at_source(sql)) == in_store, table
 
-    @contextmanager
-    def snapshot(self) -> Iterator[Connection]:
-        with self.source.connect() as snapshot:
-            snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SELECT 1")
-            yield snapshot
-
     def compare(self, show: verify.Show = lambda step, rows: None) -> verify.Comparison:
-        with self.snapshot() as snapshot:
+        with open_snapshot(self.source) as snapshot:
             return verify.compare(snapshot, self.cluster, self.database, reading.now(self.cluster), self.tables, show)
 
 

@@ -19,7 +19,7 @@ from enum import Enum
 from typing import NamedTuple
 
 import msgspec
-from psycopg.sql import SQL, Identifier
+from msgspec.structs import replace
 
 from txstore.client import Cluster
 from txstore.server.backups import dump, schema
@@ -28,15 +28,13 @@ from txstore.server.moving import reading
 from txstore.server.moving.changes import Table
 from txstore.server.moving.columns import source_columns
 from txstore.server.moving.source.address import Connection, source_errors
+from txstore.server.moving.source.snapshots import SnapshotOutdated, copy_rows
 
 BUCKETS = 1 << 16
 MAX_NAMED_ROWS = 20  # for each table
 MAX_NAMED_COLUMNS = 8  # for each row
 SHOWN_CHARACTERS = 60  # of a value
 SHOW_EVERY_ROWS = 1_000
-
-# The snapshot sees its own version of pg_class, and the function sees the newest one.
-_WAS_REWRITTEN = "SELECT relfilenode IS DISTINCT FROM pg_relation_filenode(oid) FROM pg_class WHERE oid = %s::oid"
 
 Show = Callable[[str, int], object]  # gets the name of a step, and the number of rows that it has handled
 Values = list[str | None]
@@ -166,20 +164,13 @@ class _Comparer:
 
     def run(self) -> TableComparison:
         name = str(self._table)
-        # The rollback releases the lock on the table, for which a TRUNCATE of the application would have to wait.
-        with self._snapshot.transaction(force_rollback=True):
+        try:
             source_rows, source_sums = self._add_up(Side.SOURCE)
-        store_rows, store_sums = self._add_up(Side.STORE)
-        buckets = sorted({bucket for bucket, _ in source_sums.items() ^ store_sums.items()})
-        if not buckets:
-            return TableComparison(name, source_rows, store_rows)
-        with self._snapshot.transaction(force_rollback=True):
-            differences = self._differences(set(buckets[:MAX_NAMED_ROWS]))
-            ((was_rewritten,),) = self._snapshot.execute(_WAS_REWRITTEN, [self._table.oid]).fetchall()
-        # A table that was truncated after the snapshot began looks empty to it.
-        if was_rewritten:
-            obstacle = "the source has truncated or rewritten it meanwhile: verify again"
-            return TableComparison(name, obstacle=obstacle)
+            store_rows, store_sums = self._add_up(Side.STORE)
+            buckets = sorted({bucket for bucket, _ in source_sums.items() ^ store_sums.items()})
+            differences = self._differences(set(buckets[:MAX_NAMED_ROWS])) if buckets else []
+        except SnapshotOutdated:
+            return TableComparison(name, obstacle="the source has truncated or rewritten it meanwhile: verify again")
         differing_rows = len(differences) + len(buckets[MAX_NAMED_ROWS:])
         return TableComparison(name, source_rows, store_rows, differing_rows, differences[:MAX_NAMED_ROWS])
 
@@ -195,13 +186,7 @@ class _Comparer:
                     self._show(step, count)
 
     def _source_rows(self) -> Generator[Values, None, None]:
-        columns = SQL(", ").join(map(Identifier, self._columns))
-        table = Identifier(self._table.schema, self._table.name)
-        with self._snapshot.cursor().copy(
-            SQL("COPY (SELECT {} FROM ONLY {}) TO STDOUT").format(columns, table)
-        ) as copy:
-            for row in copy.rows():
-                yield list(row) if self._columns else []
+        yield from copy_rows(self._snapshot, replace(self._table, columns=tuple(self._columns)))
 
     def _store_rows(self) -> Generator[Values, None, None]:
         name = (self._table.schema, self._table.name)
