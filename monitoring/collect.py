@@ -22,7 +22,7 @@ from monitoring import scrapes
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.canary import Canary
 from monitoring.checks.metric_rules import MetricFacts
-from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult
+from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, MovesPoll, ProbeResult
 from monitoring.checks.states import HealthState
 from monitoring.promql import LATEST, Windows
 from nodes.hangs import Hang
@@ -171,6 +171,12 @@ def backups() -> BackupStatus:
     """Looks into the archive of the backups, if there is one, through the function that BACKUP_CONDITION names."""
     condition: BackupStatus = import_string(settings.BACKUP_CONDITION)()
     return condition
+
+
+def moves() -> MovesPoll:
+    """Reads the records of the moves from PostgreSQL, through the function that MOVE_CONDITIONS names."""
+    poll: MovesPoll = import_string(settings.MOVE_CONDITIONS)()
+    return poll
 
 
 def servers() -> list[ProbeResult]:

@@ -121,12 +121,13 @@ DATA_UPLOAD_MAX_MEMORY_SIZE = 4 << 20  # of a form
 WEB_LIMITS = web_limits(os.environ)
 BACKUPS = environment.backups(ENVIRONMENT)
 
-# The monitoring app reaches the cluster, the registered databases, the backups, the servers and the receivers of
-# alerts through these settings.
+# The monitoring app reaches the cluster, the registered databases, the backups, the moves, the servers and the
+# receivers of alerts through these settings.
 STORE_CLIENT = "txstore.server.store.cluster"
 OWN_NODE_CLIENT = "txstore.server.store.own_node"
 DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
 BACKUP_CONDITION = "txstore.server.backups.status.backup_status"
+MOVE_CONDITIONS = "txstore.server.moving.health.poll_moves"
 CERTIFICATE_FACTS = "txstore.server.operations.credentials.certificate_facts"
 HUNG_PROGRAMS = "txstore.server.hosts.reports.hung_programs"
 SERVER_PROBES = "txstore.server.worker.probes.probe_servers"

@@ -241,6 +241,30 @@ groups:
       description: Set TXSTORE_BACKUPS on every host. If it is set, the logs of the archivers say why they fail.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#backup_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreMoveFromPostgresql
+    expr: max by (subject) (txstore_health_check_state{check="moves"}) == 2
+    labels:
+      check: moves
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Move from PostgreSQL: {{ $labels.subject }}'
+      description: The page Moves says why, and what to run. `txstore move abandon` drops the slot and frees the
+        disk.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#moves'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/moves/'
+  - alert: TxstoreMoveFromPostgresql
+    expr: max by (subject) (txstore_health_check_state{check="moves"}) == 3
+    labels:
+      check: moves
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Move from PostgreSQL: {{ $labels.subject }}'
+      description: The page Moves says why, and what to run. `txstore move abandon` drops the slot and frees the
+        disk.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#moves'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/moves/'
   - alert: TxstoreServerDown
     expr: max by (subject) (txstore_health_check_state{check="server_answers"}) == 2
     labels:

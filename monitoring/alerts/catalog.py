@@ -22,6 +22,7 @@ EVIDENCE = {
     "fsync_latency": "/admin/history/",
     "canary": "/admin/monitoring/checkresult/?check_name=canary",
     "invariants": "/admin/monitoring/invariant/",
+    "moves": "/admin/moves/",
     "self_check": "/admin/monitoring/selfcheck/",
     "watch": "/admin/monitoring/checkresult/",
 }

@@ -32,6 +32,7 @@ class Source(Enum):
     DATABASES = auto()
     INVARIANTS = auto()
     BACKUPS = auto()
+    MOVES = auto()
     SERVERS = auto()
     CERTIFICATES = auto()
 

@@ -529,6 +529,97 @@ class BackupAge(Check):
 
 
 @dataclass(frozen=True)
+class MoveFacts:
+    """Describes the move from PostgreSQL into one `database`, for the check Moves.
+
+    `absent_s` says for how long no mover has worked although one is needed, or is None. `stops_writes` says that the
+    application may be unable to write to either side. `slot_bytes` is None without a slot, `slot_room_bytes` without a
+    limit, and `way_back_lag_s` unless the source follows the store.
+    """
+
+    database: str
+    phase: str
+    absent_s: float | None = None
+    has_stopped: bool = False
+    stops_writes: bool = False
+    slot_bytes: int | None = None
+    slot_room_bytes: int | None = None
+    way_back_lag_s: float | None = None
+
+
+@dataclass(frozen=True)
+class MovesPoll:
+    """Holds the facts of all moves, or the `error` that has kept them from being read."""
+
+    moves: Sequence[MoveFacts] = ()
+    error: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Moves(Check):
+    """Checks that each move from PostgreSQL has a mover, that its slot does not fill the source's disk, and that its
+    way back keeps up.
+    """
+
+    name = "moves"
+    title = "Move from PostgreSQL"
+    advice = "The page Moves says why, and what to run. `txstore move abandon` drops the slot and frees the disk."
+    every_s = 10
+    source = Source.MOVES
+
+    warn_slot_mib: float = 1_024
+    fail_slot_mib: float = 8_192
+    warn_limit_share: float = 0.5
+    fail_limit_share: float = 0.8
+    warn_absent_s: float = 30
+    fail_absent_s: float = 3_600
+    warn_lag_s: float = 60
+    fail_lag_s: float = 300
+
+    def evaluate(self, facts: MovesPoll, previous: SubjectStates) -> list[CheckSample]:
+        if facts.error:
+            return uniform_samples(previous, HealthState.UNKNOWN, facts.error)
+        return [self._sample(move) for move in facts.moves] or [
+            CheckSample(CLUSTER, HealthState.OK, "no database is being moved")
+        ]
+
+    def _sample(self, move: MoveFacts) -> CheckSample:
+        """Evaluates one move. The sample's value is the size of its slot in MiB."""
+        findings = list(self._findings(move))
+        message = "; ".join([f"{move.database} is in the phase {move.phase}", *(text for _, text in findings)])
+        slot_mib = None if move.slot_bytes is None else round(move.slot_bytes / MIB, 1)
+        return CheckSample(move.database, worst([HealthState.OK, *(state for state, _ in findings)]), message, slot_mib)
+
+    def _findings(self, move: MoveFacts) -> Iterator[tuple[HealthState, str]]:
+        if move.absent_s is not None:
+            yield self._judge_absence(move, move.absent_s)
+        if move.slot_bytes is not None:
+            yield from self._judge_slot(move.slot_bytes, move.slot_room_bytes, is_estimate=move.absent_s is not None)
+        if move.way_back_lag_s is not None:
+            lag_s = move.way_back_lag_s
+            yield level(lag_s, self.warn_lag_s, self.fail_lag_s), f"the source is up to {lag_s:.0f} s behind"
+
+    def _judge_absence(self, move: MoveFacts, absent_s: float) -> tuple[HealthState, str]:
+        if move.stops_writes:
+            return HealthState.FAIL, "no mover runs, and the application may be unable to write until one does"
+        state = level(absent_s, self.warn_absent_s, self.fail_absent_s)
+        if move.has_stopped:  # It will not come back by itself, so waiting would gain nothing.
+            return worst([state, HealthState.WARN]), "its mover has stopped"
+        return state, f"its mover has been silent for {absent_s:.0f} s"
+
+    def _judge_slot(
+        self, slot_bytes: int, room_bytes: int | None, is_estimate: bool
+    ) -> Iterator[tuple[HealthState, str]]:
+        slot_mib = slot_bytes / MIB
+        size = f"about {slot_mib:,.0f} MiB" if is_estimate else f"{slot_mib:,.0f} MiB"
+        yield level(slot_mib, self.warn_slot_mib, self.fail_slot_mib), f"its slot keeps {size} on the source's disk"
+        if room_bytes is not None:
+            used_share = slot_bytes / (slot_bytes + room_bytes) if room_bytes > 0 else 1.0
+            state = level(used_share, self.warn_limit_share, self.fail_limit_share)
+            yield state, f"that is {used_share:.0%} of the limit at which the source gives the slot up"
+
+
+@dataclass(frozen=True)
 class ProbeResult:
     """Describes one log-in and query at `server`. `error` is "" if the query got its answer.
 
@@ -634,7 +725,8 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, Definitions, Redundancy, *METRIC_CHECKS,
+        Invariants, BackupAge, Moves, ServerAnswers, Certificates, PostgresBuilds, Definitions, Redundancy,
+        *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}

@@ -1,11 +1,13 @@
 """Reads the schedule of the checks from the tables of django-celery-beat."""
 
 import json
+from contextlib import suppress
 from datetime import datetime, timedelta
 
 from django_celery_beat.models import PeriodicTask
 
-from monitoring.checks.rules import SELF_CHECK
+from monitoring.checks.base import Check
+from monitoring.checks.rules import CHECKS, SELF_CHECK, build_check
 
 CHECK_TASK = "monitoring.run_check"
 SELFCHECK_TASK = "monitoring.selfcheck"
@@ -22,6 +24,16 @@ def schedules() -> dict[str, PeriodicTask]:
         for name in [SELF_CHECK] if row.task == SELFCHECK_TASK else _names(row.args):
             by_check[name] = row
     return by_check
+
+
+def configured_check(name: str) -> Check:
+    """Returns a check with the admin's thresholds. It has the defaults if it is off, or if those are invalid, which the
+    check itself reports.
+    """
+    if task := schedules().get(name):
+        with suppress(ValueError, TypeError):
+            return build_check(name, json.loads(task.kwargs))
+    return CHECKS[name]()
 
 
 def _names(args: str) -> list[str]:

@@ -23,6 +23,7 @@ SOURCES: dict[Source, Any] = {
     Source.DATABASES: collect.databases,
     Source.INVARIANTS: checking.samples,
     Source.BACKUPS: collect.backups,
+    Source.MOVES: collect.moves,
     Source.SERVERS: collect.servers,
     Source.CERTIFICATES: collect.certificates,
 }

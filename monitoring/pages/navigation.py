@@ -15,6 +15,7 @@ MENU = {
         ("Nodes", "dns", "nodes"),
         ("Shards", "grid_view", "shards"),
         ("Backups", "backup", "backups"),
+        ("Moves", "move_down", "moves"),
         ("History", "monitoring", "monitoring:history"),
     ),
     "Workload": (

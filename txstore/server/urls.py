@@ -100,6 +100,7 @@ urlpatterns = [
     path("admin/cluster/shards/", include("txstore.server.pages.shards")),
     path("admin/connections/", include("txstore.server.pages.connections")),
     path("admin/console/", include([path("", console.console, name="console")])),
+    path("admin/moves/", include("txstore.server.pages.moves")),
     path("admin/tables/", include("txstore.server.pages.tables")),
     path("admin/undo/", include("txstore.server.pages.undo")),
     path("admin/running/", include([path("<str:id>/end/", running.end, name="running-end")])),

@@ -1,14 +1,10 @@
 """The admin's page Backups, which shows what the archive can restore, and the commands that do it."""
 
-import json
-from contextlib import suppress
-
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
-from monitoring.checks.base import Check
-from monitoring.checks.rules import BackupAge, build_check
-from monitoring.checks.schedule import schedules
+from monitoring.checks.rules import BackupAge
+from monitoring.checks.schedule import configured_check
 from monitoring.checks.states import HealthState
 from monitoring.pages.views import render_page, staff_page
 from txstore.protocol import ids
@@ -28,7 +24,7 @@ LABELS = {
 def backups(request: HttpRequest) -> HttpResponse:
     """Shows the state of the backups, and the times that the archive can restore."""
     status, head = read_status()
-    (sample,) = _health_check().evaluate(status, {})
+    (sample,) = configured_check(BackupAge.name).evaluate(status, {})
     state, label = LABELS[sample.state] if status.is_enabled else ("off", "busy")
     content = {
         "location": settings.BACKUPS.location,
@@ -46,13 +42,3 @@ def backups(request: HttpRequest) -> HttpResponse:
         content["ranges"] = [(*span.texts, *map(ids.time_at, span)) for span in reversed(head.ranges)]
         content["full_backups"] = list(map(time_text, head.full_backups))
     return render_page(request, "txstore/backups", "Backups", content)
-
-
-def _health_check() -> Check:
-    """Returns the check on backups with the admin's thresholds. It has the defaults if it is off, or if those are
-    invalid, which the check itself reports.
-    """
-    if task := schedules().get(BackupAge.name):
-        with suppress(ValueError, TypeError):
-            return build_check(BackupAge.name, json.loads(task.kwargs))
-    return BackupAge()
