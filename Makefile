@@ -22,7 +22,7 @@ CONTAINER_PACKAGES := podman runc netavark aardvark-dns iptables debootstrap
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 HOSTS_PACKAGES := iproute2 nftables tcpdump e2fsprogs
 
-.PHONY: grow hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
+.PHONY: grow move hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps \
 	test-system test-tools bench-packages long-packages pins docs site
@@ -115,6 +115,9 @@ hosts: packages test-tools
 
 grow: test-tools
 	$(PYTHON) -m tests.e2e.grow $(ARGS)
+
+move: bench-packages test-tools compiled
+	$(PYTHON) -m tests.e2e.moving $(ARGS)
 
 kill: test-tools
 	$(PYTHON) -m tests.e2e.faults.kill --rounds $(N)
