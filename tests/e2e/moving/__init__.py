@@ -1,1 +1,1 @@
-"""Tests backups, feeds, files, named locks and the examples of the docs."""
+"""Tests moves from a running PostgreSQL. `python -m tests.e2e.moving` is `make move`."""

@@ -1,8 +1,8 @@
 """Moves a Django shop from a real PostgreSQL into the store and back, under load (`make move`).
 
-The first rehearsal is undisturbed, and gives the figures. In the second, the mover, a node and the source get kill -9 in
-each phase. If a commit is lost or doubled, both sides take writes, or a falsified row is missed, the exit status is 1 and
-the logs are kept. Times are only printed, because they depend on the machine.
+The first rehearsal is undisturbed, and gives the figures. In the second, the mover, a node and the source get kill -9
+in each phase. If a commit is lost or doubled, both sides take writes, or a falsified row is missed, the exit status is
+1 and the logs are kept. Times are only printed, because they depend on the machine.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ def main() -> int:
     parser.add_argument("--pause", type=float, default=0.1, help="seconds between a client's steps (%(default)s)")
     only_one = parser.add_mutually_exclusive_group()
     for option, skipped in (("--no-kills", "disturbed"), ("--only-kills", "undisturbed")):
-        only_one.add_argument(option, dest="skipped", action="store_const", const=skipped, help=f"skip the {skipped} move")
+        only_one.add_argument(
+            option, dest="skipped", action="store_const", const=skipped, help=f"skip the {skipped} move"
+        )
     arguments = parser.parse_args()
     directory = Path(tempfile.mkdtemp(prefix="move-"))
     return keep_on_failure(directory, lambda: run(directory, arguments))

@@ -114,7 +114,7 @@ def test_each_side_fits_its_commits_and_the_outdated_one_is_noticed(shop: MovedS
         judge.check_commits(store, shop.entries)
         with pytest.raises(AssertionError, match="are lost"):
             judge.check_commits(source, shop.entries)
-        with pytest.raises(AssertionError, match="differ in .*shop_journal"):
+        with pytest.raises(AssertionError, match=r"differ in .*shop_journal"):
             judge.check_equal(source, store)
 
 

@@ -114,7 +114,9 @@ def pause_s(old: Period, new: Period, switch: Switch) -> float:
 def check_errors(entries: Sequence[Entry]) -> None:
     """Checks that no client has met an error such as a duplicate key or a missing privilege."""
     errors = Counter(
-        f"{entry.side}: {entry.sqlstate} {entry.error}" for entry in entries if entry.sqlstate[:2] not in EXPECTED_CLASSES
+        f"{entry.side}: {entry.sqlstate} {entry.error}"
+        for entry in entries
+        if entry.sqlstate[:2] not in EXPECTED_CLASSES
     )
     assert not errors, f"the clients have met errors that no kill explains: {errors.most_common(SHOWN)}"
 

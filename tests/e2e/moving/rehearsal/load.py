@@ -34,7 +34,9 @@ class Load:
             command = self._testbed.shop_command("client", str(number), str(ledger), str(self._pause_s))
             environment = self._testbed.shop_environment()
             pipe = subprocess.PIPE
-            self._processes.append(subprocess.Popen(command, bufsize=0, cwd=ROOT, env=environment, stdin=pipe, stdout=pipe))
+            self._processes.append(
+                subprocess.Popen(command, bufsize=0, cwd=ROOT, env=environment, stdin=pipe, stdout=pipe)
+            )
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:

@@ -32,8 +32,8 @@ MAX_LARGE_TRANSACTION_ROWS = 1_000_000
 FALSIFIED_ID = FIRST_ARCHIVED_ID + 776
 POLL_S = 0.05
 THE_DATABASE = ("--database", DATABASE)
-_COPIES_ARCHIVE = """SELECT FROM pg_stat_activity
-    WHERE application_name = 'txstore move' AND query LIKE 'COPY%%shop_archive%%' AND backend_start > to_timestamp(%s)"""
+_COPIES_ARCHIVE = """SELECT FROM pg_stat_activity WHERE application_name = 'txstore move'
+    AND query LIKE 'COPY%%shop_archive%%' AND backend_start > to_timestamp(%s)"""
 _LOCK_STATE = "SELECT value FROM txstore_system_host_moves WHERE database = $1 AND part = 'State' FOR UPDATE"
 
 
@@ -55,7 +55,7 @@ class Ending(StrEnum):
 
 @dataclass(frozen=True)
 class Options:
-    """Describes one rehearsal. `postgres` is the source's major version, and each client rests `pause_s` between steps."""
+    """Describes one rehearsal. `postgres` is the source's version. A client rests `pause_s` between steps."""
 
     postgres: int
     megabytes: int
@@ -102,7 +102,9 @@ class Rehearsal:
                 self._cut_over()
                 self._run_in_store()
             self._compare_at_rest()
-            {Ending.BACK: self._go_back, Ending.FINISH: self._finish, Ending.ABANDON: self._abandon}[self._options.ending]()
+            {Ending.BACK: self._go_back, Ending.FINISH: self._finish, Ending.ABANDON: self._abandon}[
+                self._options.ending
+            ]()
             self._wait_for_commits(plan.CYCLE_STEPS)
         self._judge_ledgers()
         self._clean_up()

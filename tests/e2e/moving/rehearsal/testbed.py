@@ -72,7 +72,9 @@ class Command:
         """Waits for the end, and returns the output."""
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(timeout_s)
-        assert self.process.returncode == status, f"`{self.name}` ended with {self.process.returncode}:\n{self.output()}"
+        assert self.process.returncode == status, (
+            f"`{self.name}` ended with {self.process.returncode}:\n{self.output()}"
+        )
         return self.output()
 
     def kill(self) -> None:

@@ -76,7 +76,9 @@ class Client:
         product = plan.product_of(step)
         Product.objects.using(side).filter(pk=product).update(sold=F("sold") + 1)
         order = Order.objects.using(side).create(customer_id=plan.customer_of(step), client=self._number, step=step)
-        Line.objects.using(side).bulk_create(Line(order=order, product_id=product, price=price) for price in plan.PRICES)
+        Line.objects.using(side).bulk_create(
+            Line(order=order, product_id=product, price=price) for price in plan.PRICES
+        )
 
 
 def _execute(side: Side, sql: str, *params: Any) -> None:
