@@ -79,6 +79,7 @@ def test_the_check_judges_the_slot_the_mover_and_the_way_back(cluster: Cluster) 
         ("warn", Phase.MOVED, 0, {"lag_s": 60}),
         ("fail", Phase.MOVED, SILENCE_S, {}),
         ("fail", Phase.RETURNING, 0, {"has_stopped": True}),
+        ("fail", Phase.REOPENING, SILENCE_S, {}),
         ("ok", Phase.RETURNED, 4 * SILENCE_S, {"has_stopped": True, "slot_bytes": 8_192 * MIB}),
     ]
     for expected, phase, age_s, progress in cases:

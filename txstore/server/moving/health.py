@@ -32,7 +32,7 @@ def move_facts(summary: Summary) -> MoveFacts:
         absent_s=None if progress.is_alive else status.silent_s(progress),
         # A mover that has died before its first report has left no time from which its silence could count.
         has_stopped=progress.has_stopped or not progress.reported_at,
-        stops_writes=phase in (Phase.CUTTING_OVER, Phase.RETURNING),
+        stops_writes=phase in (Phase.CUTTING_OVER, Phase.RETURNING, Phase.REOPENING),
         slot_bytes=slot.retained_bytes if slot else None,
         slot_room_bytes=slot.room_bytes if slot else None,
         way_back_lag_s=status.lag_s(progress) if phase == Phase.MOVED else None,
