@@ -63,7 +63,6 @@ class TableComparison:
     differing_rows: int = 0
     differences: list[str] = field(default_factory=list)
     obstacle: str = ""
-    is_outdated: bool = False  # a newer snapshot would remove the obstacle
 
     @property
     def is_equal(self) -> bool:
