@@ -285,7 +285,6 @@ class Rehearsal:
         self._testbed.source.start()
 
     def _announce_kill(self, victim: str) -> None:
-        self._testbed.observe_processes()
         self._say(f"  kill -9 of {victim}, in the phase {self._wait_for_phase(*Phase).state.phase}")
 
     @contextmanager
@@ -374,13 +373,15 @@ class Rehearsal:
         return self._wait(in_phase, f"the phase {' or '.join(phases)}", command)
 
     def _wait_for_copy_of_archive(self, since: float) -> None:
-        """Waits for a COPY of the largest table, on a connection that was opened after the time `since`."""
+        """Waits until the store has a part of the largest table, from a connection opened after the time `since`."""
 
         def is_copying() -> bool:
             (summary,) = summaries(self._operator)
             assert summary.state.phase == Phase.COPYING, "the copy has ended before all kills: use more megabytes"
             with self._testbed.connect_as_superuser() as source:
-                return summary.progress.copied_rows > 0 and bool(source.execute(_COPIES_ARCHIVE, [since]).fetchall())
+                if not source.execute(_COPIES_ARCHIVE, [since]).fetchall():
+                    return False
+            return bool(self._operator.in_database(DATABASE).execute("SELECT id FROM shop_archive LIMIT 1").rows)
 
         self._wait(is_copying, "the copy of shop_archive")
 
