@@ -34,7 +34,6 @@ POLL_S = 0.05
 THE_DATABASE = ("--database", DATABASE)
 _COPIES_ARCHIVE = """SELECT FROM pg_stat_activity WHERE application_name = 'txstore move'
     AND query LIKE 'COPY%%shop_archive%%' AND backend_start > to_timestamp(%s)"""
-_LOCK_STATE = "SELECT value FROM txstore_system_host_moves WHERE database = $1 AND part = 'State' FOR UPDATE"
 
 
 class Kills(Enum):
@@ -165,15 +164,11 @@ class Rehearsal:
 
     def _cut_over(self) -> None:
         if self._options.kills == Kills.ALL:
-            self._say("a cutover that loses its mover and its command")
-            with self._held_cutover() as command:
-                self._stop_mover()
-                command.kill()
-            self._resume_without_order()
+            self._desert_switch()
         self._say("cutover")
         with self._switching():
             if self._options.kills == Kills.ALL:
-                with self._held_cutover() as command:
+                with self._held_switch() as command:
                     self._stop_mover()
                 self._start_mover()
                 command.expect_exit(0, self._testbed.timeout_s)
@@ -196,11 +191,7 @@ class Rehearsal:
 
     def _go_back(self) -> None:
         if self._options.kills == Kills.ALL:
-            self._say("a return that loses its mover and its command")
-            with self._held_return() as command:
-                self._stop_mover()
-                command.kill()
-            self._resume_without_order()
+            self._desert_switch()
         self._say("back")
         with self._switching():
             if self._options.kills == Kills.ALL:
@@ -213,7 +204,7 @@ class Rehearsal:
         """The second kill comes when the source takes writes again, which a new mover must not overwrite."""
         with self._testbed.connect(Side.SOURCE) as reader, reader.transaction():
             reader.execute("LOCK TABLE shop_archive IN ACCESS SHARE MODE")  # its part of the fence cannot be dropped
-            with self._held_return() as command:
+            with self._held_switch() as command:
                 self._stop_mover()
             self._start_mover()
             self._wait_for_attempt(Side.SOURCE, lambda entry: entry.outcome == Outcome.ACKNOWLEDGED, command)
@@ -288,34 +279,27 @@ class Rehearsal:
         self._say(f"  kill -9 of {victim}, in the phase {self._wait_for_phase(*Phase).state.phase}")
 
     @contextmanager
-    def _held_cutover(self) -> Iterator[Command]:
-        """Begins a cutover, and yields its command when the fence is up but the store is still closed."""
-        with ExitStack() as stack:
-            # An open writer keeps the fence down until the lock on the move's state keeps the store closed.
-            with self._testbed.connect(Side.SOURCE) as writer, writer.transaction():
-                writer.execute("UPDATE shop_archive SET note = note WHERE false")
-                command = self._testbed.start("cutover", "--yes")
-                self._wait_for_phase(Phase.CUTTING_OVER, command=command)
-                txn = self._operator.transaction()
-                stack.callback(txn.rollback)
-                txn.execute(_LOCK_STATE, [DATABASE])
-            self._wait_for_attempt(Side.SOURCE, lambda entry: entry.sqlstate == REFUSED, command)
-            assert self._wait_for_phase(*Phase).state.phase == Phase.CUTTING_OVER, "the cutover was not held"
-            yield command
+    def _held_switch(self) -> Iterator[Command]:
+        """Orders the next switch, and yields the command when neither side takes writes. That lasts for the block.
 
-    @contextmanager
-    def _held_return(self) -> Iterator[Command]:
-        """Begins a return, and yields its command when the store is closed but the fence is still up."""
+        The mover then reads or sets the source's sequences, so it waits for the lock on one that no client uses.
+        """
+        is_cutover = self._writing_side == Side.SOURCE
         with self._testbed.connect_as_superuser() as source, source.transaction(force_rollback=True):
             source.execute(f"SET LOCAL txstore.mover = '{self._name}'")
-            source.execute("ALTER SEQUENCE shop_invoices INCREMENT 1")  # its lock makes the mover's setval wait
-            command = self._testbed.start("back", "--yes")
-            self._wait_for_phase(Phase.RETURNING, command=command)
-            self._wait_for_attempt(Side.STORE, lambda entry: entry.sqlstate == REFUSED, command)
+            source.execute("ALTER SEQUENCE shop_document_id_seq RENAME TO held")
+            command = self._testbed.start("cutover" if is_cutover else "back", "--yes")
+            self._wait_for_attempt(self._writing_side, lambda entry: entry.sqlstate == REFUSED, command)
+            phase = self._wait_for_phase(*Phase).state.phase
+            assert phase == (Phase.CUTTING_OVER if is_cutover else Phase.RETURNING), f"the switch went on to {phase}"
             yield command
 
-    def _resume_without_order(self) -> None:
-        """A switch for which nobody waits any more must be undone."""
+    def _desert_switch(self) -> None:
+        """Kills the mover and the command in the middle of a switch. The next mover must give the writes back."""
+        self._say("a switch that loses its mover and its command")
+        with self._held_switch() as command:
+            self._stop_mover()
+            command.kill()
         record = Record(self._operator, DATABASE)
         self._wait(lambda: record.open_order() is None, "the end of the order")
         self._start_mover()
