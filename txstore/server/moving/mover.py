@@ -437,7 +437,7 @@ class _Attempt:
     def _abandon(self) -> None:
         self._stream_resources.close()
         publication.remove_all(self._control, self._name)
-        schema.drop_database(self._cluster, self._database, self._name)
+        schema.drop_database(self._cluster, self._database, self._record.guard())
         self._record.delete()
         self._has_ended = True
 

@@ -38,14 +38,14 @@ def carry_out(record: Record, identity: Identity, action: Action, terminal: Term
         raise
 
 
-def end_without_source(record: Record, identity: Identity, action: Action) -> None:
+def end_without_source(record: Record, action: Action) -> None:
     """Does the store's part of FINISH or ABANDON. Raises MoveError if that does not fit the phase."""
     record.take_over()
     if reason := refusal(action, record.state.phase):
         raise MoveError(reason)
     if action == Action.ABANDON:
         record.advance(replace(record.state, phase=Phase.ABANDONING))
-        schema.drop_database(record.cluster, record.database, identity.name)
+        schema.drop_database(record.cluster, record.database, record.guard())
     elif record.state.phase != Phase.FINISHING:
         record.advance(replace(record.state, phase=Phase.FINISHING), access_change(record.database, Access.OPEN))
     record.delete()

@@ -61,6 +61,7 @@ class TableComparison:
     differing_rows: int = 0
     differences: list[str] = field(default_factory=list)
     obstacle: str = ""
+    is_outdated: bool = False  # a newer snapshot would remove the obstacle
 
     @property
     def is_equal(self) -> bool:
@@ -170,7 +171,8 @@ class _Comparer:
             buckets = sorted({bucket for bucket, _ in source_sums.items() ^ store_sums.items()})
             differences = self._differences(set(buckets[:MAX_NAMED_ROWS])) if buckets else []
         except SnapshotOutdated:
-            return TableComparison(name, obstacle="the source has truncated or rewritten it meanwhile: verify again")
+            obstacle = "the source has truncated or rewritten it meanwhile: verify again"
+            return TableComparison(name, obstacle=obstacle, is_outdated=True)
         differing_rows = len(differences) + len(buckets[MAX_NAMED_ROWS:])
         return TableComparison(name, source_rows, store_rows, differing_rows, differences[:MAX_NAMED_ROWS])
 

@@ -158,7 +158,7 @@ class Command(BaseCommand):
         def act() -> list[str]:
             try:
                 if without_source:
-                    orders.end_without_source(record, move.identity, action)
+                    orders.end_without_source(record, action)
                     return [f"The move has ended. {_leftovers(move.identity.name)}"]
                 answer = self._carry_out(record, move.identity, action)
             except MoveError as error:
