@@ -62,6 +62,7 @@ nav:
           - how-to/django.md
           - how-to/databases.md
           - how-to/loading.md
+          - how-to/moving.md
           - how-to/large-tables.md
           - how-to/large-transactions.md
           - how-to/feeds.md
@@ -138,6 +139,7 @@ nav:
           - architecture/21-splits.md
           - architecture/22-balancer.md
           - architecture/23-undo.md
+          - architecture/24-moving.md
       - Design decisions:
           - decisions/001-one-shard-aborts-are-logged.md
           - decisions/002-five-nodes.md
