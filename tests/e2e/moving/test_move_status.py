@@ -26,6 +26,7 @@ from txstore.server.moving.record import Identity, Phase, Progress, Record, Stat
 MIB = 1 << 20
 SOURCE = "dbname=shop host=old.example"
 SILENCE_S = 1_000  # a test is far shorter, so a report is either fresh or silent however slow the machine is
+DROP_RECORDS = "DROP TABLE IF EXISTS txstore_system_host_moves"
 DIVERGED = "the row (id)=(secret) of public.orders is missing"
 
 
@@ -35,9 +36,9 @@ def cluster(client: Cluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluste
     monkeypatch.setattr(store, "cluster", lambda: client)
     monkeypatch.setattr(health, "TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr(record, "SILENT_AFTER_S", SILENCE_S - 1)
+    client.execute(DROP_RECORDS)  # other files share the cluster
     yield client
-    if summaries(client):
-        client.execute("DROP TABLE txstore_system_host_moves")
+    client.execute(DROP_RECORDS)
 
 
 def report(cluster: Cluster, phase: Phase, age_s: float = 0, **progress: Any) -> None:

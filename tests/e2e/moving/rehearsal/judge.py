@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
 from psycopg.sql import SQL, Identifier
 
 from tests.e2e.moving.rehearsal.testbed import CLIENTS, Connection
@@ -25,6 +26,7 @@ Rows = Counter[tuple[Any, ...]]
 
 # A kill, a cutover or a conflict explains these classes of errors. A lost connection has no sqlstate.
 EXPECTED_CLASSES = ("", "08", "25", "40", "57")
+UNKNOWN_DATABASE = "3D000"
 SHOWN = 5
 CHUNK_BYTES = 4 << 20
 _QUERIES = {
@@ -87,10 +89,10 @@ def _acknowledged(entries: Iterable[Entry]) -> list[Entry]:
     return [entry for entry in entries if entry.outcome == Outcome.ACKNOWLEDGED]
 
 
-def without(entries: Sequence[Entry], period: Period) -> list[Entry]:
-    """Returns the entries apart from the period's commits."""
-    left_out = {(entry.client, entry.attempt) for entry in period.commits}
-    return [entry for entry in entries if (entry.client, entry.attempt) not in left_out]
+def relabeled(entries: Sequence[Entry], period: Period, outcome: Outcome) -> list[Entry]:
+    """Returns the entries as if the period's commits had had this outcome."""
+    commits = {(entry.client, entry.attempt) for entry in period.commits}
+    return [replace(entry, outcome=outcome) if (entry.client, entry.attempt) in commits else entry for entry in entries]
 
 
 def check_one_writable_side(periods: Sequence[Period]) -> None:
@@ -111,8 +113,10 @@ def pause_s(old: Period, new: Period, switch: Switch) -> float:
     return max(later - earlier for earlier, later in itertools.pairwise([switch.ordered_at, *times, first_new_at]))
 
 
-def check_errors(entries: Sequence[Entry]) -> None:
+def check_errors(entries: Sequence[Entry], is_store_dropped: bool = False) -> None:
     """Checks that no client has met an error such as a duplicate key or a missing privilege."""
+    if is_store_dropped:
+        entries = [entry for entry in entries if (entry.side, entry.sqlstate) != (Side.STORE, UNKNOWN_DATABASE)]
     errors = Counter(
         f"{entry.side}: {entry.sqlstate} {entry.error}"
         for entry in entries

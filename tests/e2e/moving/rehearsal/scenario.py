@@ -427,14 +427,16 @@ class Rehearsal:
     def _judge_ledgers(self) -> None:
         self._say("judge")
         entries = self._load.entries()
-        judge.check_errors(entries)
+        judge.check_errors(entries, is_store_dropped=self._options.ending == Ending.ABANDON)
         periods = judge.periods_of(entries, self._switches)
         judge.check_one_writable_side(periods)
         with self._testbed.connect(self._writing_side) as connection:
             judge.check_commits(connection, entries)
-        if self._switches:  # the other side must have stayed as it was at the last switch
+        if self._switches:
+            # After a return, the store must stay as it was. After `finish`, the source has only some later commits.
+            later = Outcome.FAILED if self._options.ending == Ending.BACK else Outcome.UNCERTAIN
             with self._testbed.connect(self._writing_side.other) as connection:
-                judge.check_commits(connection, judge.without(entries, periods[-1]))
+                judge.check_commits(connection, judge.relabeled(entries, periods[-1], later))
         counts = ", ".join(f"{len(period.commits)} in the {period.side}" for period in periods)
         uncertain = sum(entry.outcome == Outcome.UNCERTAIN for entry in entries)
         self._note(f"no commit is lost or doubled: {counts}, and {uncertain} with an unknown outcome")
