@@ -295,9 +295,7 @@ def value_findings(
         problem = f"A row of the store has at most {MAX_ROW_BYTES >> 20} MiB, and some are larger: {listed(too_large)}."
         obstacles.append(Finding(problem, "Find them with octet_length, and split them or keep their values in files."))
     if out_of_range:
-        problem = (
-            f"The store's dates lie in the years 1 to 9999, and some rows' dates do not: {listed(out_of_range)}."
-        )
+        problem = f"The store's dates lie in the years 1 to 9999, and some rows' dates do not: {listed(out_of_range)}."
         obstacles.append(Finding(problem, "Correct them, or use 'infinity' and '-infinity'."))
     problem = f"The check has not read the rows of these tables, for lack of rights or time: {listed(unread)}."
     remedy = f"The copy stops at a row of over {MAX_ROW_BYTES >> 20} MiB, or with a date outside the years 1 to 9999."
