@@ -216,7 +216,7 @@ class Record:
         """Returns the statement that each transaction of a mover must have."""
         return Statement(_EXPECT, self._params(self._token), expect_rows=1)
 
-    def saving(self, part: Part) -> Statement:
+    def saving(self, part: msgspec.Struct) -> Statement:
         return Statement(_UPDATE, self._params(part), expect_rows=1)
 
     def save(self, part: Part) -> None:

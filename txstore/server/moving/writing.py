@@ -156,7 +156,7 @@ def load_rows(
     table: Table,
     rows: Iterable[list[str | None]],
     guard: Statement,
-    progress: Callable[[int], None],
+    progress: Callable[[int], object],
 ) -> int:
     """Inserts rows that have the values of `table.columns`, in many transactions. Returns their number.
 

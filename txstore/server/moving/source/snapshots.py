@@ -7,7 +7,7 @@ locked before it is read, and is refused if it no longer has the file that it ha
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 
 from psycopg.errors import InvalidSchemaName, UndefinedColumn, UndefinedTable
@@ -53,7 +53,7 @@ def lock_tables(snapshot: Connection, tables: Sequence[Table]) -> None:
         )
 
 
-def copy_rows(snapshot: Connection, table: Table) -> Iterator[list[str | None]]:
+def copy_rows(snapshot: Connection, table: Table) -> Generator[list[str | None], None, None]:
     """Yields the values of `table.columns` for each row. Raises SnapshotOutdated before the first row, if at all."""
     columns = SQL(", ").join(map(Identifier, table.columns)).as_string()
     # The rollback to the savepoint releases the lock, so the application's TRUNCATE waits only for this table's copy.
