@@ -49,8 +49,8 @@ class _Chunk:
 class Follower:
     """Follows a stream from the position in the record's state, which it advances with each commit.
 
-    After an error it must not be used again. `current_at` is the time, on this host's clock, up to which the store is
-    known to have the source's commits.
+    After an error, it raises that error for each further batch. `current_at` is the time, on this host's clock, up to
+    which the store is known to have the source's commits.
     """
 
     def __init__(self, record: Record, control: Connection, stream: ChangeStream, plan: Plan) -> None:
@@ -63,9 +63,20 @@ class Follower:
         self._read_lsn = record.state.lsn  # all commits below this have been read
         self._begin: Begin | None = None  # that of the source's transaction which is being read
         self._saved_at = 0.0
+        self._failure: Exception | None = None
 
     def apply_batch(self, until_lsn: int = NO_LIMIT) -> None:
         """Applies what arrives within a moment, but no transaction that has committed at or above `until_lsn`."""
+        if self._failure is not None:
+            # The stream is past the changes of the failed batch, so the next position would skip them.
+            raise self._failure
+        try:
+            self._apply_batch(until_lsn)
+        except Exception as error:
+            self._failure = error
+            raise
+
+    def _apply_batch(self, until_lsn: int) -> None:
         deadline = time.monotonic() + COLLECT_S
         chunk = self._read_chunk(until_lsn, deadline)
         is_due = self._read_lsn >= until_lsn or time.monotonic() >= self._saved_at + IDLE_SAVE_S

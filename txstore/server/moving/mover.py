@@ -13,6 +13,8 @@ at the source, takes over the record, and runs the step of the stored phase agai
   connection that holds the lock lifts it. So the application can never write to both sides.
 - A cutover or a return goes on only while a command is waiting for it. Otherwise the side that had the writes gets them
   back, so a mover that is started hours later surprises nobody.
+- A phase that an order asks for is saved in one transaction with a check of that order. So once a command has withdrawn
+  its order, the phase that it reads tells what has become of it.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from txstore.errors import StoreError
+from txstore.errors import ExpectationFailed, StoreError
 from txstore.protocol.requests import Statement
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
 from txstore.server.backups.terminal import one_line
@@ -77,6 +79,23 @@ def refusal(action: Action, phase: Phase) -> str:
     return f"`{action}` is not possible in the phase '{phase}', so nothing was changed. {MEANINGS[phase]}"
 
 
+def end_deserted_return(record: Record) -> None:
+    """Gives the writes back to the store if no command waits for the return any more.
+
+    This needs neither the source nor its lock, so it also works while the source is down or a mover hangs. The new
+    token keeps that mover from reaching the phase in which it would lift the fence.
+    """
+    state = record.read(State)
+    if state is None or state.phase != Phase.RETURNING:
+        return
+    order = record.open_order()
+    if order is not None and order.action == Action.BACK:
+        return
+    record.take_over()
+    if record.state.phase == Phase.RETURNING:
+        record.advance(replace(record.state, phase=Phase.MOVED), access_change(record.database, Access.KEEPS_SCHEMA))
+
+
 def _failure(subject: str, error: Exception, phase: Phase) -> list[str]:
     return [one_line(f"The {subject} has failed: {error}."), MEANINGS[phase]]
 
@@ -105,6 +124,7 @@ class Mover:
         self.concurrency = concurrency
         self.only_order = only_order
         self.reporter = Reporter(record, source, self.name, lambda progress: terminal.show(record.state, progress))
+        self.is_locked_out = False  # whether another mover had the lock at the last attempt
         self._identity = identity
 
     def run(self) -> None:
@@ -126,8 +146,10 @@ class Mover:
         """Returns whether the mover's work is done."""
         if self.record.read(Identity) != self._identity:
             return True  # another mover has ended the move
+        end_deserted_return(self.record)
         with closing(self.source.connect()) as control:
-            if not publication.try_lock(control):
+            self.is_locked_out = not publication.try_lock(control)
+            if self.is_locked_out:
                 self.reporter.is_active = False
                 if not self.only_order:
                     self._tell_once("another mover is running, so this one waits until that one ends")
@@ -141,6 +163,8 @@ class Mover:
 
     def _report(self, error: Exception) -> None:
         problem = one_line(str(error))
+        if isinstance(error, ExpectationFailed):
+            problem = "another command has changed the move's order or record"
         if is_transient(error):
             # While the source is down, no mover can have the lock, and the user should still learn the reason.
             self.reporter.is_active = True
@@ -227,6 +251,10 @@ class _Attempt:
         self._progress.activity = ""
         self._record.advance(replace(self._record.state, phase=phase), *statements)
 
+    def _enter_for(self, order: Order, phase: Phase, *statements: Statement) -> None:
+        """The mover's copy of the order may be outdated, so the store checks it."""
+        self._enter(phase, *statements, self._record.order_guard(order))
+
     def _stop_if_abandoned(self) -> None:
         if self._order(Action.ABANDON):
             raise _AbandonOrdered
@@ -271,14 +299,14 @@ class _Attempt:
         return True
 
     def _prepare(self) -> None:
-        if self._order(Action.ABANDON):
-            self._enter(Phase.ABANDONING)
+        if order := self._order(Action.ABANDON):
+            self._enter_for(order, Phase.ABANDONING)
         else:
             self._copier.begin(self._say)
 
     def _copy(self) -> None:
-        if self._order(Action.ABANDON):
-            self._enter(Phase.ABANDONING)
+        if order := self._order(Action.ABANDON):
+            self._enter_for(order, Phase.ABANDONING)
             return
         follower_lsn = self._record.state.lsn
         self._copier.complete(self._plan)
@@ -293,8 +321,8 @@ class _Attempt:
         self._enter(Phase.FOLLOWING)
 
     def _follow(self) -> None:
-        if self._order(Action.ABANDON):
-            self._enter(Phase.ABANDONING)
+        if order := self._order(Action.ABANDON):
+            self._enter_for(order, Phase.ABANDONING)
         elif order := self._order(Action.CUTOVER):
             self._approach_cutover(order)
         else:
@@ -314,37 +342,40 @@ class _Attempt:
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
         if has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
-            self._enter(Phase.CUTTING_OVER)
+            self._enter_for(order, Phase.CUTTING_OVER)
 
     def _cut_over(self) -> None:
         order = self._order(Action.CUTOVER)
+        if order is None:
+            self._give_writes_back_to_source()
+            return
+        started_at = time.monotonic()
         try:
-            if order is not None and self._switch_to_store(order):
+            if not self._drain_source():
                 return
+            self._enter_for(order, Phase.MOVED, access_change(self._database, Access.KEEPS_SCHEMA))
         except (MoveError, StoreError) as error:
             if is_transient(error):
                 raise
             self._give_writes_back_to_source()
-            assert order is not None, "only the switch can fail"
             self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
             if not isinstance(error, FenceBlocked):
                 raise
-        else:
-            self._give_writes_back_to_source()
+            return
+        # The store is open now, so no later error may lift the fence.
+        pause_s = time.monotonic() - started_at
+        self._answer(order, True, [f"The store takes the writes now. They have paused for {pause_s:.1f} s."])
+        self._drop_slot()  # a stand-in ends before the way back would do that
 
-    def _switch_to_store(self, order: Order) -> bool:
-        """Returns False if the order is withdrawn before the store has caught up."""
+    def _drain_source(self) -> bool:
+        """Stops the source's writes, and gives the store all that it has. Returns False if the order is withdrawn."""
         record = self._record
-        started_at = time.monotonic()
         fence.raise_fence(self._control, self._name, FENCE_TIMEOUT_S)
         if not self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER):
             return False
         schema_watch.check_schema(self._control, self._plan.fingerprints)
         writing.set_sequences(self._cluster, self._database, catalog.read_sequences(self._control), record.guard())
         way_back.begin(self._control, self._name, reading.now(self._cluster))
-        self._enter(Phase.MOVED, access_change(self._database, Access.KEEPS_SCHEMA))
-        pause_s = time.monotonic() - started_at
-        self._answer(order, True, [f"The store takes the writes now. They have paused for {pause_s:.1f} s."])
         return True
 
     def _give_writes_back_to_source(self) -> None:
@@ -370,8 +401,8 @@ class _Attempt:
         return ts
 
     def _keep_way_back(self) -> None:
-        if self._order(Action.FINISH):
-            self._enter(Phase.FINISHING, access_change(self._database, Access.OPEN))
+        if order := self._order(Action.FINISH):
+            self._enter_for(order, Phase.FINISHING, access_change(self._database, Access.OPEN))
         elif order := self._order(Action.BACK):
             self._approach_return(order)
         elif order := self._order(Action.CUTOVER):
@@ -390,7 +421,7 @@ class _Attempt:
         started_at = time.monotonic()
         self._update_source()
         if time.monotonic() - started_at <= CLOSE_ENOUGH_S:
-            self._enter(Phase.RETURNING, access_change(self._database, Access.CLOSED))
+            self._enter_for(order, Phase.RETURNING, access_change(self._database, Access.CLOSED))
 
     def _return(self) -> None:
         order = self._order(Action.BACK)
@@ -406,7 +437,7 @@ class _Attempt:
                 self._enter(Phase.MOVED, reopening)
                 self._answer(order, False, _failure("return", error, Phase.MOVED))
             raise
-        self._enter(Phase.REOPENING)
+        self._enter_for(order, Phase.REOPENING)
 
     def _reopen(self) -> None:
         fence.lift_fence(self._control, self._name)
@@ -416,8 +447,8 @@ class _Attempt:
         self._enter(Phase.RETURNED)
 
     def _end_return(self) -> None:
-        if self._order(Action.ABANDON):
-            self._enter(Phase.ABANDONING)
+        if order := self._order(Action.ABANDON):
+            self._enter_for(order, Phase.ABANDONING)
             return
         self._confirm_return()
         self._has_ended = True

@@ -14,13 +14,18 @@ from txstore.errors import StoreError
 from txstore.server.moving import schema
 from txstore.server.moving.access import Access, access_change
 from txstore.server.moving.errors import MoveError, is_transient
-from txstore.server.moving.mover import Mover, Terminal, refusal
+from txstore.server.moving.mover import Mover, Terminal, end_deserted_return, refusal
 from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Progress, Record, State
 from txstore.server.moving.source.address import Source
+from txstore.server.moving.status import MEANINGS
 
 POLL_S = 0.2
 RENEW_S = 1.0
 ORDER_LIFETIME_S = 10.0  # the order of a killed command ends after this time
+LOCKED_OUT = (
+    "another mover has the source's lock, but does not report on this move. This command waits until that one goes on "
+    "or ends, so end it if it hangs"
+)
 
 
 def carry_out(record: Record, identity: Identity, action: Action, terminal: Terminal) -> Answer:
@@ -36,6 +41,11 @@ def carry_out(record: Record, identity: Identity, action: Action, terminal: Term
     except KeyboardInterrupt:
         waiter.await_writable_side()
         raise
+    except MoveError as error:
+        end_deserted_return(record)
+        if (state := record.read(State)) is None:
+            raise
+        raise MoveError(f"{error}. {MEANINGS[state.phase]}") from error
 
 
 def end_without_source(record: Record, action: Action) -> None:
@@ -64,10 +74,10 @@ def _kept_open(record: Record, order: Order) -> Iterator[None]:
             with suppress(StoreError):
                 record.amend(renewed())
 
-    record.post(renewed())
     thread = threading.Thread(target=keep_renewing, daemon=True)
     thread.start()
     try:
+        record.post(renewed())  # the order may have been placed even if this fails
         yield
     finally:
         has_ended.set()
@@ -84,6 +94,7 @@ class _Waiter:
         self._identity = identity
         self._order = order
         self._terminal = terminal
+        self._has_told_of_lock = False
 
     def await_answer(self) -> Answer:
         while True:
@@ -103,6 +114,7 @@ class _Waiter:
     def await_writable_side(self) -> None:
         while True:
             with _outlasting_outages():
+                end_deserted_return(self._record)
                 state = self._record.read(State)
                 if state is None or state.phase not in (Phase.CUTTING_OVER, Phase.RETURNING, Phase.REOPENING):
                     return
@@ -122,8 +134,23 @@ class _Waiter:
         if progress.is_alive:
             self._terminal.show(state, progress)
         else:
-            source = Source(self._identity.source)
-            Mover(self._record, source, self._identity, self._terminal, only_order=self._order.id).run()
+            self._stand_in()
+
+    def _stand_in(self) -> None:
+        source = Source(self._identity.source)
+        mover = Mover(self._record, source, self._identity, self._terminal, only_order=self._order.id)
+        try:
+            mover.run()
+        except MoveError as error:
+            # The answer decides the exit status. A return has happened even if the removal after it fails.
+            answer = self._record.read(Answer)
+            if answer is None or answer.id != self._order.id:
+                raise
+            if answer.is_success:
+                self._terminal.say(f"the order was carried out, but then the mover has stopped: {error}")
+        if mover.is_locked_out and not self._has_told_of_lock:
+            self._has_told_of_lock = True
+            self._terminal.say(LOCKED_OUT)
 
 
 @contextmanager

@@ -32,6 +32,7 @@ _UPDATE = "UPDATE txstore_system_host_moves SET value = $3 WHERE database = $1 A
 _AMEND = f"{_UPDATE} AND strpos(value, $4) > 0"
 _READ = "SELECT value FROM txstore_system_host_moves WHERE database = $1 AND part = $2"
 _EXPECT = f"{_READ} AND value = $3 FOR SHARE"
+_EXPECT_OPEN = f"{_READ} AND value::jsonb ->> 'id' = $3 AND (value::jsonb ->> 'expires_at')::float8 > $4 FOR SHARE"
 _DELETE = "DELETE FROM txstore_system_host_moves WHERE database = $1"
 _LIST = "SELECT database, part, value FROM txstore_system_host_moves WHERE part IN ('Identity', 'State', 'Progress')"
 
@@ -121,7 +122,10 @@ class Progress(msgspec.Struct):
 
 
 class Order(msgspec.Struct):
-    """The part in which a command asks for an `action`. The command extends `expires_at` while it waits."""
+    """The part in which a command asks for an `action`. The command extends `expires_at` while it waits.
+
+    It sets that to 0 to withdraw the order.
+    """
 
     id: str = ""
     action: Action = Action.VERIFY
@@ -215,6 +219,10 @@ class Record:
     def guard(self) -> Statement:
         """Returns the statement that each transaction of a mover must have."""
         return Statement(_EXPECT, self._params(self._token), expect_rows=1)
+
+    def order_guard(self, order: Order) -> Statement:
+        """Returns a statement that fails once the order has expired, or was withdrawn or replaced."""
+        return Statement(_EXPECT_OPEN, [self.database, Order.__name__, order.id, time.time()], expect_rows=1)
 
     def saving(self, part: msgspec.Struct) -> Statement:
         return Statement(_UPDATE, self._params(part), expect_rows=1)

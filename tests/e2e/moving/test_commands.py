@@ -1,0 +1,373 @@
+"""The commands of a move refuse, stop and recover as the guide says. test_rehearsal.py has their happy paths."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from tests.e2e.moving.rehearsal.testbed import Command, Connection
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.postgres import server
+from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
+from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.errors import SnapshotTooOld, StoreError
+from txstore.protocol.requests import Request
+from txstore.server.moving import reading
+from txstore.server.moving.access import find_database, mover_statement
+from txstore.server.moving.record import Identity, Phase, Progress, Record, State
+from txstore.server.moving.source.fence import prepare_fence
+
+READ_ONLY = "25006"
+HISTORY_KEPT_MS = 10_000
+SCHEMA = """CREATE TABLE notes (id serial PRIMARY KEY, body text);
+    CREATE SEQUENCE unused;
+    INSERT INTO notes (body) VALUES ('first'), ('second')"""
+ADD_NOTE = "INSERT INTO notes (body) VALUES ('new') RETURNING id"
+NOTES = "SELECT id, body FROM notes ORDER BY id"
+SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_database()"
+TRACES = f"""{SLOTS} UNION ALL SELECT pubname FROM pg_publication
+    UNION ALL SELECT nspname FROM pg_namespace WHERE nspname LIKE 'txstore%'
+    UNION ALL SELECT tgname FROM pg_trigger WHERE tgname LIKE 'txstore%'"""
+MOVERS = "FROM pg_stat_activity WHERE datname = %s AND application_name = 'txstore move'"
+
+
+class Move:
+    """A tiny database at the source, and the commands that move it. `admin` is in another database of the source."""
+
+    def __init__(self, directory: Path, cluster: LocalCluster, operator: Cluster, admin: Connection) -> None:
+        self.database = f"notes_{uuid4().hex[:8]}"
+        self.operator = operator
+        self.admin = admin
+        self.store = operator.in_database(self.database)
+        self.record = Record(operator, self.database)
+        self.address = make_conninfo(admin.info.dsn, dbname=self.database)
+        admin.execute(f"CREATE DATABASE {self.database}")
+        self.source = self.connect()
+        self.source.execute(SCHEMA)
+        self._directory = directory
+        self._home = cluster.directory
+        self._commands: list[Command] = []
+        self._command_numbers = itertools.count(1)
+
+    def close(self) -> None:
+        for command in self._commands:
+            command.kill()
+        self.source.close()
+
+        def drop() -> bool:
+            """A slot stays active until the source has noticed the end of its mover."""
+            with suppress(psycopg.errors.ObjectInUse):
+                self.admin.execute(f"DROP DATABASE {self.database} WITH (FORCE)")
+                return True
+            return False
+
+        eventually(drop, "the end of the source's database")
+
+    def connect(self) -> Connection:
+        return psycopg.connect(self.address, autocommit=True)
+
+    def start(self, *arguments: str) -> Command:
+        variables = {"DJANGO_SETTINGS_MODULE": "tests.support.server_settings", "TXSTORE_HOME": str(self._home)}
+        output_file = self._directory / f"{next(self._command_numbers):02}-{arguments[0]}.log"
+        self._commands.append(Command((*arguments, "--database", self.database), os.environ | variables, output_file))
+        return self._commands[-1]
+
+    def run(self, *arguments: str, status: int = 0) -> str:
+        return output_of(self.start(*arguments), status)
+
+    def start_mover(self) -> Command:
+        return self.start("start", self.address, "--yes")
+
+    def follow(self) -> Command:
+        """Starts a mover, and returns it once it reports that it follows."""
+        mover = self.start_mover()
+        eventually(lambda: self.phase == Phase.FOLLOWING and self.record.read(Progress).is_alive, mover.output)
+        return mover
+
+    @property
+    def phase(self) -> Phase | None:
+        state = self.record.read(State)
+        return state.phase if state else None
+
+    def at_source(self, sql: str) -> list[tuple[Any, ...]]:
+        return self.source.execute(sql).fetchall()
+
+    def are_sides_equal(self) -> bool:
+        return self.at_source(NOTES) == [tuple(row) for row in self.store.execute(NOTES).rows]
+
+    def writable_sides(self) -> set[str]:
+        """Tries to add a note on each side."""
+        sides = set()
+        with suppress(psycopg.errors.ReadOnlySqlTransaction):
+            self.source.execute(ADD_NOTE)
+            sides.add("source")
+        try:
+            self.store.execute(ADD_NOTE)
+            sides.add("store")
+        except StoreError as error:
+            if error.info.sqlstate != READ_ONLY:
+                raise
+        return sides
+
+    @contextmanager
+    def held_switch(self, subcommand: str) -> Iterator[Command]:
+        """Yields the command when neither side takes writes. The mover then waits for the lock on a sequence."""
+        with self.connect() as holder, holder.transaction(force_rollback=True):
+            holder.execute(f"SET LOCAL txstore.mover = '{self.record.read(Identity).name}'")
+            holder.execute("ALTER SEQUENCE unused RENAME TO held")
+            command = self.start(subcommand, "--yes")
+            waiting = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'unused'::regclass"
+            eventually(lambda: self.source.execute(waiting).rowcount, command.output)
+            assert self.writable_sides() == set()
+            yield command
+
+    def cut_off_source(self) -> None:
+        """Makes the source unreachable for movers. The test's own connections stay."""
+        self.admin.execute(f"ALTER DATABASE {self.database} ALLOW_CONNECTIONS false")
+        self.admin.execute(f"SELECT pg_terminate_backend(pid) {MOVERS}", [self.database])
+
+
+def output_of(command: Command, status: int) -> str:
+    output = command.expect_exit(status, TIMEOUT_S)
+    assert "Traceback" not in output, output
+    return output
+
+
+def stop(mover: Command) -> None:
+    """Unlike a kill, this tells the next command at once that no mover runs."""
+    mover.process.terminate()
+    output_of(mover, 130)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    constants = {"history_kept_ms": HISTORY_KEPT_MS, "watermark_every_ms": 200}
+    with running_cluster(tmp_path_factory.mktemp("cluster"), constants, nodes=1, shards=1, replicas=1) as started:
+        WebServer(started).prepare()  # the commands log their operations in the host's database
+        yield started
+
+
+@pytest.fixture(scope="module")
+def admin() -> Iterator[Connection]:
+    with server("wal_level=logical", "fsync=off") as address, psycopg.connect(address, autocommit=True) as connection:
+        yield connection
+
+
+@pytest.fixture
+def move(tmp_path: Path, cluster: LocalCluster, admin: Connection) -> Iterator[Move]:
+    with cluster.operator() as operator, closing(Move(tmp_path, cluster, operator, admin)) as prepared:
+        yield prepared
+
+
+# -- the mover stops
+
+
+def test_a_schema_change_stops_the_mover_until_it_is_undone(move: Move) -> None:
+    mover = move.follow()
+    move.source.execute("ALTER TABLE notes ADD COLUMN extra int")
+    move.source.execute(ADD_NOTE)
+    assert "changed: the columns of public.notes" in output_of(mover, 1)
+    assert "undo that change" in move.record.read(Progress).problem
+    assert not move.are_sides_equal()
+
+    move.source.execute("ALTER TABLE notes DROP COLUMN extra")
+    eventually(move.are_sides_equal, move.start_mover().output)
+
+
+def test_verify_does_not_skip_a_commit_that_the_store_refuses(move: Move) -> None:
+    stop(move.follow())
+    move.operator.submit(Request([mover_statement(move.database, "DELETE FROM notes WHERE id = 1")], TIMEOUT_MS))
+    move.source.execute("UPDATE notes SET body = 'changed'")
+
+    assert "does not fit the source's rows" in move.run("verify", status=1)
+    assert "does not fit the source's rows" in move.run("cutover", "--yes", status=1)
+
+
+@pytest.mark.long
+def test_a_lost_slot_stops_the_mover_and_the_cutover_but_not_abandon(move: Move) -> None:
+    stop(move.follow())
+    eventually(lambda: not move.at_source(f"{SLOTS} AND active"))
+    move.source.execute(f"SELECT pg_drop_replication_slot(slot_name) FROM ({SLOTS}) AS slots")
+
+    assert "no longer exists" in output_of(move.start_mover(), 1)
+    refusal = move.run("cutover", "--yes", status=1)
+    assert "no longer exists" in refusal
+    assert "The application writes to the source" in refusal
+    assert move.writable_sides() == {"source"}
+    move.run("abandon", "--yes")
+    assert move.at_source(TRACES) == []
+
+
+# -- orders
+
+
+def test_all_orders_work_without_a_mover(move: Move) -> None:
+    stop(move.follow())
+    move.source.execute(ADD_NOTE)
+    assert "Both sides are equal: 1 table, 3 rows." in move.run("verify")
+
+    move.source.execute(ADD_NOTE)
+    move.run("cutover", "--yes")
+    assert move.are_sides_equal()
+    assert move.at_source(SLOTS) == []
+    assert move.writable_sides() == {"store"}
+
+    move.run("back", "--yes")
+    assert move.are_sides_equal()
+    assert move.at_source(TRACES) == []
+    assert move.writable_sides() == {"source"}
+
+
+@pytest.mark.long
+def test_an_order_in_the_wrong_phase_or_without_confirmation_changes_nothing(move: Move) -> None:
+    assert "not confirmed" in move.run("start", move.address, status=1)
+    assert "There is no move" in move.run("cutover", "--yes", status=1)
+    assert move.at_source(TRACES) == []
+
+    move.follow()
+    for subcommand in ("back", "finish"):
+        assert "not possible in the phase 'following'" in move.run(subcommand, "--yes", status=1)
+    for subcommand in ("cutover", "abandon"):
+        assert "not confirmed" in move.run(subcommand, status=1)
+    assert move.writable_sides() == {"source"}
+
+    move.run("cutover", "--yes")
+    assert "not possible in the phase 'moved'" in move.run("abandon", "--yes", status=1)
+    assert "The store takes the writes" in move.run("cutover", "--yes")
+    assert move.writable_sides() == {"store"}
+
+
+@pytest.mark.long
+def test_an_open_writer_fails_the_cutover_and_is_named(move: Move) -> None:
+    mover = move.follow()
+    # The first attempt cannot add the trigger. The second one has it, and cannot raise the fence.
+    for _ in range(2):
+        with move.connect() as writer, writer.transaction():
+            writer.execute(ADD_NOTE)
+            assert f"process {writer.info.backend_pid} " in move.run("cutover", "--yes", status=1)
+            assert move.writable_sides() == {"source"}
+        prepare_fence(move.source, move.record.read(Identity).name, TIMEOUT_S)
+    assert mover.is_running
+    move.run("cutover", "--yes")
+    assert move.are_sides_equal()
+
+
+@pytest.mark.long
+def test_abandon_ends_a_copy(move: Move) -> None:
+    move.source.execute("INSERT INTO notes (body) SELECT md5(n::text) FROM generate_series(1, 500000) AS n")
+    mover = move.start_mover()
+    eventually(lambda: move.phase == Phase.COPYING, mover.output)
+    move.run("abandon", "--yes")
+
+    assert f"{move.database}: {Phase.FOLLOWING}" not in output_of(mover, 0)
+    assert move.at_source(TRACES) == []
+    assert move.phase is None
+    assert find_database(move.operator, move.database) is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("subcommand", ["abandon", "finish"])
+def test_a_move_ends_without_its_source_only_if_that_is_gone(move: Move, subcommand: str) -> None:
+    mover = move.follow()
+    if subcommand == "finish":
+        move.run("cutover", "--yes")
+    assert "The source answers" in move.run(subcommand, "--yes", "--without-source", status=1)
+
+    move.cut_off_source()
+    assert "If the source comes back" in move.run(subcommand, "--yes", "--without-source")
+    output_of(mover, 0)
+    assert move.phase is None
+    if subcommand == "finish":
+        move.store.execute("ALTER TABLE notes ADD COLUMN extra int")
+    else:
+        assert find_database(move.operator, move.database) is None
+
+
+@pytest.mark.long
+def test_back_has_every_commit_after_the_history_has_expired(move: Move) -> None:
+    def has_expired() -> bool:
+        """A feed does not hold the history back."""
+        move.store.execute(ADD_NOTE)
+        with suppress(SnapshotTooOld):
+            move.store.changes("notes", after=changed_ts)
+            return False
+        return True
+
+    stop(move.follow())
+    move.run("cutover", "--yes")
+    move.store.execute("DELETE FROM notes WHERE id = 1")
+    move.store.execute("UPDATE notes SET body = 'changed'")
+    changed_ts = reading.now(move.operator)
+    eventually(has_expired)
+
+    move.run("back", "--yes")
+    assert move.are_sides_equal()
+    assert move.writable_sides() == {"source"}
+
+
+@pytest.mark.long
+def test_back_succeeds_even_if_the_removal_after_it_fails(move: Move) -> None:
+    stop(move.follow())
+    move.run("cutover", "--yes")
+    with move.connect() as reader, reader.transaction():
+        reader.execute(NOTES)  # so the fence's trigger cannot be dropped
+        assert "could not lock" in move.run("back", "--yes")
+        assert move.writable_sides() == {"source"}
+    output_of(move.start_mover(), 0)
+    assert move.at_source(TRACES) == []
+
+
+# -- interruptions
+
+
+@pytest.mark.long
+def test_a_cutover_does_not_happen_after_its_command_was_interrupted(move: Move) -> None:
+    move.follow()
+    with move.held_switch("cutover") as command:
+        command.process.terminate()
+        eventually(lambda: move.record.open_order() is None)
+    output_of(command, 130)
+    assert move.writable_sides() == {"source"}
+    eventually(move.are_sides_equal)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_mover", [True, False])
+def test_an_interrupted_return_opens_the_store_while_the_source_is_down(move: Move, has_mover: bool) -> None:
+    mover = move.follow()
+    move.run("cutover", "--yes")
+    if not has_mover:
+        stop(mover)
+    with move.held_switch("back") as command:
+        move.cut_off_source()
+    command.process.terminate()
+    output_of(command, 130)
+    assert move.writable_sides() == {"store"}
+
+
+@pytest.mark.long
+def test_a_second_mover_waits_and_a_command_tells_of_a_mover_that_hangs(move: Move) -> None:
+    first = move.follow()
+    second = move.start_mover()
+    eventually(lambda: "another mover is running" in second.output(), second.output)
+
+    first.process.send_signal(signal.SIGSTOP)
+    move.source.execute(ADD_NOTE)
+    command = move.start("verify")
+    eventually(lambda: "end it if it hangs" in command.output(), command.output)
+    first.kill()
+    assert "Both sides are equal: 1 table, 3 rows." in output_of(command, 0)
+
+    move.source.execute(ADD_NOTE)
+    eventually(move.are_sides_equal, second.output)
