@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -23,6 +24,7 @@ from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.requests import Request
+from txstore.server.config.data_dir import DataDir
 from txstore.server.moving import reading
 from txstore.server.moving.access import find_database, mover_statement
 from txstore.server.moving.record import Identity, Phase, Progress, Record, State
@@ -39,6 +41,7 @@ SLOTS = "SELECT slot_name FROM pg_replication_slots WHERE database = current_dat
 TRACES = f"""{SLOTS} UNION ALL SELECT pubname FROM pg_publication
     UNION ALL SELECT nspname FROM pg_namespace WHERE nspname LIKE 'txstore%'
     UNION ALL SELECT tgname FROM pg_trigger WHERE tgname LIKE 'txstore%'"""
+LOGGED_MESSAGES = "SELECT words FROM txstore_operation WHERE what = ?"
 MOVERS = "FROM pg_stat_activity WHERE datname = %s AND application_name = 'txstore move'"
 
 
@@ -185,13 +188,17 @@ def test_a_schema_change_stops_the_mover_until_it_is_undone(move: Move) -> None:
     eventually(move.are_sides_equal, move.start_mover().output)
 
 
-def test_verify_does_not_skip_a_commit_that_the_store_refuses(move: Move) -> None:
+def test_verify_does_not_skip_a_commit_that_the_store_refuses(move: Move, cluster: LocalCluster) -> None:
     stop(move.follow())
     move.operator.submit(Request([mover_statement(move.database, "DELETE FROM notes WHERE id = 1")], TIMEOUT_MS))
     move.source.execute("UPDATE notes SET body = 'changed'")
 
     assert "does not fit the source's rows" in move.run("verify", status=1)
     assert "does not fit the source's rows" in move.run("cutover", "--yes", status=1)
+    # Such a reason may quote rows, which not every reader of the log of operations may see.
+    with closing(sqlite3.connect(DataDir(cluster.directory).database_file)) as host:
+        logged = host.execute(LOGGED_MESSAGES, [f"move cutover --database {move.database}"]).fetchall()
+    assert logged == [("has failed, and the command has printed why",)]
 
 
 @pytest.mark.long

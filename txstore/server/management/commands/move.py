@@ -53,6 +53,14 @@ QUESTIONS = {
 }
 
 
+class _OrderFailed(BadRequest):
+    """Gives the log of operations its outcome. The `reason` stays out of that log, because it may quote rows."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__("has failed, and the command has printed why")
+        self.reason = reason
+
+
 class Command(BaseCommand):
     """Checks, runs and steers a move."""
 
@@ -162,13 +170,16 @@ class Command(BaseCommand):
                     return [f"The move has ended. {_leftovers(move.identity.name)}"]
                 answer = self._carry_out(record, move.identity, action)
             except MoveError as error:
-                raise BadRequest(str(error)) from None  # the log of operations takes the outcome from a StoreError
+                raise _OrderFailed(str(error)) from None
             if not answer.is_success:
-                raise BadRequest(" ".join(answer.lines))
+                raise _OrderFailed(" ".join(answer.lines))
             return answer.lines + _afterwards(record, move, action)
 
         what = f"move {action} --database {move.database}{' --without-source' if without_source else ''}"
-        self._print(audit.logged(what, getpass.getuser(), Via.COMMAND, act, " ".join))
+        try:
+            self._print(audit.logged(what, getpass.getuser(), Via.COMMAND, act, " ".join))
+        except _OrderFailed as error:
+            raise MoveError(error.reason) from None
 
     def _carry_out(self, record: Record, identity: Identity, action: Action) -> Answer:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so a side gets its writes back first
