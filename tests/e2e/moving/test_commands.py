@@ -271,6 +271,35 @@ def test_an_open_writer_fails_the_cutover_and_is_named(move: Move) -> None:
 
 
 @pytest.mark.long
+def test_an_open_writer_fails_verify_and_the_mover_goes_on(move: Move) -> None:
+    mover = move.follow()
+    with move.connect() as writer, writer.transaction():
+        writer.execute(ADD_NOTE)
+        assert "is still open after" in move.run("verify", status=1)
+        move.source.execute(ADD_NOTE)
+        eventually(move.are_sides_equal, mover.output)
+    move.run("verify")
+
+
+@pytest.mark.long
+def test_a_materialized_view_that_fails_stops_no_switch(move: Move) -> None:
+    move.source.execute("CREATE MATERIALIZED VIEW share AS SELECT 1 / (3 - count(*)) AS part FROM notes")
+    move.source.execute(ADD_NOTE)
+    move.follow()
+    for subcommand in ("cutover", "back"):
+        assert "Not all materialized views" in move.run(subcommand, "--yes")
+    assert move.writable_sides() == {"source"}
+
+
+@pytest.mark.long
+def test_verify_does_not_disturb_a_cutover(move: Move) -> None:
+    move.follow()
+    with move.held_switch("cutover") as command:
+        assert "is waiting for `cutover`" in move.run("verify", status=1)
+    output_of(command, 0)
+
+
+@pytest.mark.long
 def test_abandon_ends_a_copy(move: Move) -> None:
     move.source.execute("INSERT INTO notes (body) SELECT md5(n::text) FROM generate_series(1, 500000) AS n")
     mover = move.start_mover()
@@ -292,7 +321,7 @@ def test_a_move_ends_without_its_source_only_if_that_is_gone(move: Move, subcomm
     assert "The source answers" in move.run(subcommand, "--yes", "--without-source", status=1)
 
     move.cut_off_source()
-    assert "If the source comes back" in move.run(subcommand, "--yes", "--without-source")
+    assert "If the source still exists" in move.run(subcommand, "--yes", "--without-source")
     output_of(mover, 0)
     assert move.phase is None
     if subcommand == "finish":

@@ -49,6 +49,7 @@ RETRY_S = 1.0
 WAY_BACK_PAUSE_S = 0.25
 CLOSE_ENOUGH_S = 2.0  # writes are stopped only when catching up takes no longer, because the pause lasts about as long
 FENCE_TIMEOUT_S = 3.0
+SNAPSHOT_WAIT_S = 10  # the mover applies nothing while it waits for the snapshot of a verification
 
 # An action can be ordered in these phases. Repeating one that has succeeded is no error.
 PHASES_FOR = {
@@ -197,6 +198,7 @@ class _Attempt:
         self._say = mover.terminal.say
         self._verification: Verification | None = None
         self._prepared_for = ""  # the id of the order whose work before the pause is done
+        self._warnings: list[str] = []  # of that work
         self._has_ended = False
 
     def run(self) -> None:
@@ -254,6 +256,20 @@ class _Attempt:
     def _enter_for(self, order: Order, phase: Phase, *statements: Statement) -> None:
         """The mover's copy of the order may be outdated, so the store checks it."""
         self._enter(phase, *statements, self._record.order_guard(order))
+
+    def _refresh_views(self, refresh: Callable[[], None]) -> None:
+        """A view whose query fails must not keep the user from switching, so that is only a warning."""
+        activity = self._progress.activity
+        self._progress.activity = "refreshing materialized views"
+        self._warnings = []
+        try:
+            refresh()
+        except (MoveError, StoreError) as error:
+            if is_transient(error):
+                raise
+            self._say(f"not all materialized views were refreshed: {error}")
+            self._warnings = ["Not all materialized views could be refreshed. Refresh them yourself, which shows why."]
+        self._progress.activity = activity
 
     def _stop_if_abandoned(self) -> None:
         if self._order(Action.ABANDON):
@@ -315,8 +331,7 @@ class _Attempt:
             self._progress.activity = "applying the changes of the meantime"
             self._follower.apply_batch()
             return
-        self._progress.activity = "refreshing materialized views"
-        writing.refresh_views(self._cluster, self._database)
+        self._refresh_views(lambda: writing.refresh_views(self._cluster, self._database))
         self._record.state = replace(self._record.state, copied_at={})
         self._enter(Phase.FOLLOWING)
 
@@ -330,15 +345,16 @@ class _Attempt:
             self._follower.apply_batch()
 
     def _approach_cutover(self, order: Order) -> None:
-        self._progress.activity = "catching up for the cutover"
         if self._prepared_for != order.id:
+            self._progress.activity = "adding the triggers to the source"
             try:
                 fence.prepare_fence(self._control, self._name, FENCE_TIMEOUT_S)
             except FenceBlocked as error:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
-            writing.refresh_views(self._cluster, self._database)
+            self._refresh_views(lambda: writing.refresh_views(self._cluster, self._database))
             self._prepared_for = order.id
+        self._progress.activity = "catching up for the cutover"
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
         if has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
@@ -364,7 +380,8 @@ class _Attempt:
             return
         # The store is open now, so no later error may lift the fence.
         pause_s = time.monotonic() - started_at
-        self._answer(order, True, [f"The store takes the writes now. They have paused for {pause_s:.1f} s."])
+        outcome = f"The store takes the writes now. They have paused for {pause_s:.1f} s."
+        self._answer(order, True, [outcome, *self._warnings])
         self._drop_slot()  # a stand-in ends before the way back would do that
 
     def _drain_source(self) -> bool:
@@ -416,7 +433,7 @@ class _Attempt:
         self._progress.activity = "catching up for the return"
         if self._prepared_for != order.id:
             self._update_source()
-            catalog.refresh_views(self._control)
+            self._refresh_views(lambda: catalog.refresh_views(self._control))
             self._prepared_for = order.id
         started_at = time.monotonic()
         self._update_source()
@@ -455,7 +472,8 @@ class _Attempt:
 
     def _confirm_return(self) -> None:
         if order := self._order(Action.BACK):
-            self._answer(order, True, ["The source takes the writes again, and has every commit of the store."])
+            outcome = "The source takes the writes again, and has every commit of the store."
+            self._answer(order, True, [outcome, *self._warnings])
 
     # -- the ends
 
@@ -488,8 +506,9 @@ class _Attempt:
 
     def _match_store_to_source(self, resources: ExitStack) -> tuple[Connection, int] | None:
         self._progress.activity = WAITING_FOR_SNAPSHOT
-        with slots.create_slot(self._mover.source, self._name, is_temporary=True) as exported:
-            snapshot = resources.enter_context(snapshots.open_snapshot(self._mover.source, exported.name))
+        source = self._mover.source
+        with slots.create_slot(source, self._name, is_temporary=True, wait_s=SNAPSHOT_WAIT_S) as exported:
+            snapshot = resources.enter_context(snapshots.open_snapshot(source, exported.name))
         self._progress.activity = "catching up for the verification"
         if not self._follow_until(exported.lsn, Action.VERIFY):
             return None

@@ -29,10 +29,13 @@ LOCKED_OUT = (
 
 
 def carry_out(record: Record, identity: Identity, action: Action, terminal: Terminal) -> Answer:
-    """Waits for the answer, and outlasts outages. It replaces the order of any other command.
+    """Waits for the answer, and outlasts outages. Any action but VERIFY replaces the order of another command.
 
     Raises MoveError or StoreError. At Ctrl-C, it withdraws the order, and waits until one side takes writes.
     """
+    # A scheduled verification must not stop a cutover.
+    if action == Action.VERIFY and (other := record.open_order()) is not None and other.action != Action.VERIFY:
+        raise MoveError(f"another command is waiting for `{other.action}`, so nothing was compared: try again later")
     order = Order(uuid4().hex, action)
     waiter = _Waiter(record, identity, order, terminal)
     try:

@@ -251,7 +251,7 @@ def _confirm(question: str, yes: bool) -> None:
 
 def _leftovers(name: str) -> str:
     drops = f"SELECT pg_drop_replication_slot('{name}'); DROP PUBLICATION {name};"
-    return f"If the source comes back, run there: {drops} To let it take writes: DROP SCHEMA {name} CASCADE;"
+    return f"If the source still exists, run there: {drops} To let it take writes: DROP SCHEMA {name} CASCADE;"
 
 
 def _afterwards(record: Record, move: Summary, action: Action) -> list[str]:

@@ -127,7 +127,8 @@ def move_error(error: psycopg.Error) -> MoveError:
     sqlstate = error.sqlstate or "08006"
     # These classes are those of connections, of rolled back transactions, of resources and of shutdowns.
     if isinstance(error, psycopg.OperationalError) and sqlstate[:2] in ("08", "40", "53", "57"):
-        return SourceUnavailable(f"the source does not answer ({reason})")
+        state = "does not answer" if sqlstate[:2] in ("08", "57") else "cannot do the work at present"
+        return SourceUnavailable(f"the source {state} ({reason})")
     return MoveError(f"the source reports: {reason}")
 
 

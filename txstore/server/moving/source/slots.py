@@ -9,7 +9,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import NamedTuple
 
 import psycopg
-from psycopg.errors import ConfigurationLimitExceeded, ObjectInUse, UndefinedObject
+from psycopg.errors import ConfigurationLimitExceeded, LockNotAvailable, ObjectInUse, UndefinedObject
 
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Connection, Source, source_errors
@@ -52,11 +52,12 @@ def format_lsn(lsn: int) -> str:
 
 
 @contextmanager
-def create_slot(source: Source, name: str, is_temporary: bool = False) -> Iterator[ExportedSnapshot]:
+def create_slot(source: Source, name: str, is_temporary: bool = False, wait_s: int = 0) -> Iterator[ExportedSnapshot]:
     """Makes a slot, and yields its snapshot, which can be imported until the block ends.
 
     A permanent slot replaces one of the same name. A temporary one gets a name of its own, and ends with the block.
-    PostgreSQL first waits for all transactions that have written, in all its databases.
+    PostgreSQL first waits for all transactions that have written, in all its databases. Unless `wait_s` is 0, this
+    raises MoveError once it has waited that long for one of them.
     """
     if is_temporary:
         name = f"{name}_{secrets.token_hex(4)}"
@@ -64,7 +65,7 @@ def create_slot(source: Source, name: str, is_temporary: bool = False) -> Iterat
         with closing(source.connect()) as conn:
             drop_slot(conn, name)
     with closing(source.connect(is_replication=True)) as replication:
-        yield _create(replication, name, is_temporary)
+        yield _create(replication, name, is_temporary, wait_s)
         if is_temporary:
             # The end of the connection drops it too, but the next slot might then find no room yet.
             with suppress(psycopg.Error):
@@ -72,10 +73,16 @@ def create_slot(source: Source, name: str, is_temporary: bool = False) -> Iterat
 
 
 @source_errors()
-def _create(replication: Connection, name: str, is_temporary: bool) -> ExportedSnapshot:
+def _create(replication: Connection, name: str, is_temporary: bool, wait_s: int) -> ExportedSnapshot:
     command = f"CREATE_REPLICATION_SLOT {name} {'TEMPORARY' if is_temporary else ''} LOGICAL pgoutput EXPORT_SNAPSHOT"
+    replication.execute(f"SET lock_timeout = '{wait_s}s'")
     try:
         [(_, lsn, snapshot_name, _)] = replication.execute(command).fetchall()
+    except LockNotAvailable:
+        raise MoveError(
+            f"a transaction that has written on the source's server is still open after {wait_s} s, and a snapshot "
+            "must wait for it: find it by its backend_xid in pg_stat_activity, and try again when it has ended"
+        ) from None
     except ConfigurationLimitExceeded:
         raise MoveError(
             "the source has no free replication slot, and a move needs two: "
