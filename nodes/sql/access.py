@@ -64,9 +64,9 @@ def refusal(database: TableDef) -> BadRequest:
     if database_def(database).access == DatabaseAccess.CLOSED:
         message = (
             f'the database "{name}" is read-only, because it is a copy of a PostgreSQL database that takes the writes; '
-            "nothing was changed. Write there, or run `txstore move cutover`"
+            "nothing was changed. Write there"
         )
-        hint = "After `txstore move back`, the copy is outdated and stays read-only. See `txstore move status`."
+        hint = "`txstore move status` shows whether the copy is current, and what comes next."
         return BadRequest(message, sqlstate="25006", detail={"hint": hint})
     message = (
         f'the schema of the database "{name}" must stay as it is, because the PostgreSQL database from which it was '

@@ -147,7 +147,7 @@ def _explained(refusal: Refused, winner: str, where: str) -> tuple[str, str]:
         return message, "try again, and prevent it by locking rows in one order, with FOR UPDATE if they will change"
     if refusal.cause == RefusalCause.WOUNDED:
         message = f"the older transaction {winner} needs {where}, which this one had locked"
-        message += "" if refusal.key else " (a REVOKE counts as older)"
+        message += "" if refusal.key else " (a REVOKE and `txstore move back` count as older)"
         return message, "try again with the age in this error, which gives it priority over later transactions"
     if not winner:
         return (

@@ -35,7 +35,7 @@ from txstore.server.moving.access import (
     read_access,
 )
 
-CUTOVER = "txstore move cutover"
+CUTOVER = "is a copy of a PostgreSQL database"
 FINISH = "txstore move finish"
 SCHEMA = [
     "CREATE TABLE orders (id serial PRIMARY KEY, total int, code text)",

@@ -29,7 +29,7 @@ WAITING_FOR_SNAPSHOT = "waiting for the source's open transactions to end"
 class Copier:
     """Makes the copy for the move with this `name`, with up to `concurrency` tables at once.
 
-    It keeps `progress` current. It calls `check_orders` often, which may raise an exception to stop it.
+    It keeps `progress` current. It calls `on_progress` often, which may raise an exception to stop it.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class Copier:
         name: str,
         concurrency: int,
         progress: Progress,
-        check_orders: Callable[[], None],
+        on_progress: Callable[[], None],
     ) -> None:
         self._record = record
         self._source = source
@@ -48,7 +48,7 @@ class Copier:
         self._name = name
         self._concurrency = concurrency
         self._progress = progress
-        self._check_orders = check_orders
+        self._on_progress = on_progress
         self._state_lock = threading.Lock()
 
     def begin(self, say: Callable[[str], object]) -> None:
@@ -86,10 +86,11 @@ class Copier:
 
     def _show(self, activity: str) -> None:
         self._progress.activity = activity
-        self._check_orders()
+        self._on_progress()
 
     def _copy(self, plan: Plan, exported: ExportedSnapshot) -> None:
         progress = self._progress
+        self._show("")
         schema_watch.check_schema(self._control, plan.fingerprints)
         sizes = catalog.table_sizes(self._control)
         # The largest tables begin first, so that none of them runs alone at the end.

@@ -199,6 +199,7 @@ class _Attempt:
         self._verification: Verification | None = None
         self._prepared_for = ""  # the id of the order whose work before the pause is done
         self._warnings: list[str] = []  # of that work
+        self._announced: Phase | None = None
         self._has_ended = False
 
     def run(self) -> None:
@@ -216,14 +217,17 @@ class _Attempt:
         }
         self._resources.callback(self._cancel_verification)
         self._progress.problem = ""
-        announced = None
         while not self._has_ended and self._is_needed():
             phase = self._record.state.phase
-            if phase != announced:
-                self._say(f"{self._database}: {phase}. {MEANINGS[phase]}")
-                announced = phase
+            self._announce_phase()
             self._tend_orders(phase)
             steps[phase]()
+
+    def _announce_phase(self) -> None:
+        phase = self._record.state.phase
+        if phase != self._announced:
+            self._announced = phase
+            self._say(f"{self._database}: {phase}. {MEANINGS[phase]}")
 
     def _is_needed(self) -> bool:
         """A stand-in stays until its order is over, and until one side takes writes."""
@@ -271,7 +275,8 @@ class _Attempt:
             self._warnings = ["Not all materialized views could be refreshed. Refresh them yourself, which shows why."]
         self._progress.activity = activity
 
-    def _stop_if_abandoned(self) -> None:
+    def _on_copy_progress(self) -> None:
+        self._announce_phase()
         if self._order(Action.ABANDON):
             raise _AbandonOrdered
 
@@ -291,7 +296,7 @@ class _Attempt:
             self._name,
             mover.concurrency,
             self._progress,
-            self._stop_if_abandoned,
+            self._on_copy_progress,
         )
 
     @cached_property
@@ -380,7 +385,7 @@ class _Attempt:
             return
         # The store is open now, so no later error may lift the fence.
         pause_s = time.monotonic() - started_at
-        outcome = f"The store takes the writes now. They have paused for {pause_s:.1f} s."
+        outcome = f"The store takes the writes now, {pause_s:.1f} s after the source stopped taking them."
         self._answer(order, True, [outcome, *self._warnings])
         self._drop_slot()  # a stand-in ends before the way back would do that
 

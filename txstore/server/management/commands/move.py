@@ -26,7 +26,7 @@ from txstore.server.models import Via
 from txstore.server.moving import check, orders, status
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.mover import Mover, Terminal, refusal
-from txstore.server.moving.record import Action, Answer, Identity, Progress, Record, State, Summary, summaries
+from txstore.server.moving.record import Action, Answer, Identity, Phase, Progress, Record, State, Summary, summaries
 from txstore.server.moving.source import catalog, publication
 from txstore.server.moving.source.address import Source
 from txstore.server.operations import audit
@@ -106,7 +106,7 @@ class Command(BaseCommand):
 
     def _check(self, cluster: Cluster, *, address: str, database: str, **_: Any) -> None:
         source = Source(address)
-        with self._live_line() as show:
+        with _live_line(_error_console()) as show:
             report = check.check(cluster, source, database or _database_of(source), show)
         self._print(report.lines())
         if report.obstacles:
@@ -120,10 +120,13 @@ class Command(BaseCommand):
         identity = record.read(Identity) or self._create(record, source, yes)
         if identity.source != source.address:
             raise MoveError(f"the database {database} is being moved from another address: {identity.source}")
+        if (state := record.read(State)) is not None and state.phase == Phase.RETURNED:
+            advice = f"To move it again, first drop the store's outdated copy with `{MANAGE} move abandon`"
+            raise MoveError(f"the database {database} has gone back to the source. {advice}")
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so the mover reports that it has stopped
-        with self._terminal() as terminal:
+        with _terminal() as terminal:
             Mover(record, source, identity, terminal, jobs).run()
-        self._print([f"The move of {database} has ended."])
+        self._print([f"The move of {database} has ended.", *_next_commands(record)])
 
     def _create(self, record: Record, source: Source, yes: bool) -> Identity:
         with closing(source.connect()) as connection:
@@ -152,7 +155,7 @@ class Command(BaseCommand):
         move = _chosen(cluster, database)
         record = Record(cluster, move.database)
         if reason := refusal(action, move.state.phase):
-            raise MoveError(reason)
+            raise CommandError("\n".join([reason, *_next_commands(record)]))
         if action == Action.VERIFY:
             answer = self._carry_out(record, move.identity, action)
             self._print(answer.lines)
@@ -183,40 +186,45 @@ class Command(BaseCommand):
 
     def _carry_out(self, record: Record, identity: Identity, action: Action) -> Answer:
         signal.signal(signal.SIGTERM, signal.default_int_handler)  # so a side gets its writes back first
-        with self._terminal() as terminal:
+        with _terminal() as terminal:
             return orders.carry_out(record, identity, action, terminal)
 
     def _print(self, lines: list[str]) -> None:
         self.stdout.write("\n".join(lines))
         self.stdout.flush()
 
-    @contextmanager
-    def _terminal(self) -> Iterator[Terminal]:
-        with self._live_line() as show:
-            console = Console(stderr=True, soft_wrap=True)
 
-            def show_progress(state: State, progress: Progress) -> None:
-                show(status.one_line_progress(state, progress))
+def _error_console() -> Console:
+    return Console(stderr=True, soft_wrap=True)
 
-            yield Terminal(lambda line: console.print(Text(one_line(line))), show_progress)
 
-    @contextmanager
-    def _live_line(self) -> Iterator[Callable[[str], None]]:
-        """Yields a function that shows the progress on the standard error."""
-        console = Console(stderr=True, soft_wrap=True)
-        logged_at = time.monotonic()
+@contextmanager
+def _terminal() -> Iterator[Terminal]:
+    console = _error_console()  # only the console of the live line can print above it
+    with _live_line(console) as show:
 
-        def log(line: str) -> None:
-            nonlocal logged_at
-            if time.monotonic() >= logged_at + LOG_EVERY_S:
-                logged_at = time.monotonic()
-                console.print(Text(one_line(line)))
+        def show_progress(state: State, progress: Progress) -> None:
+            show(status.one_line_progress(state, progress))
 
-        if not console.is_terminal:
-            yield log
-            return
-        with Live(console=console, transient=True) as live:
-            yield lambda line: live.update(Text(one_line(line)))
+        yield Terminal(lambda line: console.print(Text(one_line(line))), show_progress)
+
+
+@contextmanager
+def _live_line(console: Console) -> Iterator[Callable[[str], None]]:
+    """Yields a function that shows the progress."""
+    logged_at = time.monotonic()
+
+    def log(line: str) -> None:
+        nonlocal logged_at
+        if time.monotonic() >= logged_at + LOG_EVERY_S:
+            logged_at = time.monotonic()
+            console.print(Text(one_line(line)))
+
+    if not console.is_terminal:
+        yield log
+        return
+    with Live(console=console, transient=True) as live:
+        yield lambda line: live.update(Text(one_line(line)))
 
 
 def _database_of(source: Source) -> str:
@@ -257,12 +265,19 @@ def _leftovers(name: str) -> str:
 def _afterwards(record: Record, move: Summary, action: Action) -> list[str]:
     """Returns what the user should know after the action has succeeded."""
     if action == Action.FINISH:
-        opening = f"To open it, run there: DROP SCHEMA {move.identity.name} CASCADE;"
-        return ["The move is finished. The source has no slot or publication of it.", f"It refuses writes. {opening}"]
+        return [
+            "The move is finished, and its slot and publication are gone. The source still refuses writes.",
+            f"To open it, run there as the mover's role: DROP SCHEMA {move.identity.name} CASCADE;",
+        ]
     if action == Action.ABANDON:
         return ["The move is abandoned. Nothing of it is left at the source, and the store keeps only its roles."]
-    with suppress(StoreError):  # the action has happened anyway
+    target = f"the store's SQL server, with the database {move.database}" if action == Action.CUTOVER else "the source"
+    return [f"Now point the application at {target}.", *_next_commands(record)]
+
+
+def _next_commands(record: Record) -> list[str]:
+    with suppress(StoreError):  # these are only advice
         for summary in summaries(record.cluster):
-            if summary.database == move.database:
+            if summary.database == record.database:
                 return [f"{label}: {command}" for label, command in status.next_commands(summary)]
     return []

@@ -39,7 +39,7 @@ END $$"""
 _REFUSE = """IF (SELECT is_raised FROM {name}.fence) THEN
             RAISE read_only_sql_transaction USING
                 MESSAGE = 'this database has moved to txstore, so it is read-only here',
-                HINT = 'Connect to txstore instead, or return to this database with `txstore move back`.';
+                HINT = 'Connect to txstore instead.';
         END IF;"""
 _REFUSE_DDL = """IF TG_EVENT = 'sql_drop' THEN
             PERFORM FROM pg_event_trigger_dropped_objects()
