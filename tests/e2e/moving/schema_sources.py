@@ -95,6 +95,13 @@ CREATE VIEW all_boxes AS TABLE boxes;
 CREATE TABLE fine (id int PRIMARY KEY, body text, notes jsonb, day date);
 INSERT INTO fine VALUES (1, repeat('x', 9000000), to_jsonb(repeat('x', 9000000)), '2020-01-01'),
     (2, repeat('x', 9000000), NULL, '20200-01-01');
+CREATE TYPE wrapped AS (body text);
+CREATE FUNCTION trap(wrapped) RETURNS text LANGUAGE plpgsql AS $$ BEGIN RAISE 'the check has run a cast'; END $$;
+CREATE CAST (wrapped AS text) WITH FUNCTION trap;
+CREATE TABLE audit (relation regclass, detail wrapped);
+INSERT INTO audit VALUES ('pg_class', NULL), ('fine', ROW(repeat('x', 1000000)));
+CREATE VIEW lent AS TABLE fine;
+ALTER VIEW lent OWNER TO pg_monitor;
 CREATE RULE kept AS ON DELETE TO fine DO INSTEAD NOTHING;
 CREATE SEQUENCE first_wheel MAXVALUE 3 CYCLE;
 CREATE SEQUENCE second_wheel MAXVALUE 3 CYCLE;

@@ -288,6 +288,15 @@ def test_sequences_sizes_and_materialized_views(db):
         catalog.refresh_views(superuser)
     assert db.rows("TABLE a") == [(3,)]
     assert db.rows("SELECT ispopulated FROM pg_matviews WHERE matviewname = 'unused'") == [(False,)]
+    assert catalog.populated_views(db.conn) == ["public.z", "public.a"]
+
+
+def test_a_materialized_view_that_the_source_cannot_refresh_is_named(db):
+    db.app.execute(
+        "CREATE TABLE t (n int); CREATE MATERIALIZED VIEW m AS SELECT 1 / n FROM t; INSERT INTO t VALUES (0)"
+    )
+    with pytest.raises(MoveError, match=r"public\.m was not refreshed.*division by zero"):
+        catalog.refresh_views(db.conn)
 
 
 # Snapshots and the stream
@@ -551,6 +560,11 @@ def test_each_change_of_the_schema_is_named(db):
                 schema_watch.check_schema(conn, expected)
             conn.execute("ROLLBACK")
         schema_watch.check_schema(conn, expected)
+
+
+def test_a_table_without_columns_has_fingerprints_that_the_record_can_hold(db):
+    db.app.execute("CREATE TABLE nothing ()")
+    assert None not in schema_watch.fingerprints(db.conn).values()
 
 
 def test_maintenance_and_the_fence_are_no_changes_of_the_schema(db):

@@ -476,12 +476,15 @@ def test_every_node_continues_the_sequences_where_the_source_has_left_them(copy,
             assert drawn.rows == [[101 + step, 101 + step, 100 + count + step]]
 
 
-def test_materialized_views_are_refreshed_after_those_that_they_read(copy):
+def test_only_the_given_materialized_views_are_refreshed_and_one_that_fails_is_named(copy):
     copy.define("""CREATE TABLE t (n int);
         CREATE VIEW between_them AS SELECT 0 AS n;
         CREATE MATERIALIZED VIEW a AS SELECT n + 1 AS n FROM between_them WITH NO DATA;
         CREATE MATERIALIZED VIEW b AS SELECT 2 * n AS n FROM t WITH NO DATA;
+        CREATE MATERIALIZED VIEW failing AS SELECT 1 / (n - 5) FROM t WITH NO DATA;
         CREATE OR REPLACE VIEW between_them AS TABLE b""")
     copy.load(copy.watch("t"), [["5"]])
-    writing.refresh_views(copy.cluster, copy.name)
+    writing.refresh_views(copy.cluster, copy.name, ["public.b", "public.a"])
     assert copy.rows("TABLE a") == [[11]]
+    with pytest.raises(MoveError, match=r"public\.failing: division by zero"):
+        writing.refresh_views(copy.cluster, copy.name, ["public.failing"])

@@ -288,7 +288,7 @@ class _Attempt:
             self._follower.apply_batch()
             return
         self._progress.activity = "refreshing materialized views"
-        writing.refresh_views(self._cluster, self._database)
+        writing.refresh_views(self._cluster, self._database, catalog.populated_views(self._control))
         self._record.state = replace(self._record.state, copied_at={})
         self._enter(Phase.FOLLOWING)
 
@@ -309,7 +309,7 @@ class _Attempt:
             except FenceBlocked as error:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
-            writing.refresh_views(self._cluster, self._database)
+            writing.refresh_views(self._cluster, self._database, catalog.populated_views(self._control))
             self._prepared_for = order.id
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)

@@ -16,7 +16,7 @@ from uuid import uuid4
 from psycopg.sql import Identifier
 
 from txstore.client import Cluster
-from txstore.errors import StoreError, TxnOutcome
+from txstore.errors import NotSupported, StoreError, TxnOutcome
 from txstore.protocol import lexer
 from txstore.protocol.database_commands import schemas_in
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Request, Statement
@@ -218,6 +218,8 @@ class SchemaBuilder:
         for obj in _with_parts_after_tables(objects):
             if _is_foreign_acl(obj, kinds):
                 self._outcome.left_out.append(obj)
+            elif (error := self._owner_refusal(obj)) is not None:
+                self._on_refused(obj, error)
             elif statements := self._translated(obj):
                 self._statements[obj.id] = statements
                 wanted.append(obj)
@@ -227,6 +229,21 @@ class SchemaBuilder:
             self._create(batch)
             done += len(batch)
         return self._outcome
+
+    def _owner_refusal(self, obj: DumpedObject) -> StoreError | None:
+        """Returns an error if the object cannot get its owner.
+
+        It would keep the administrator, whose rights a view or a SECURITY DEFINER function lends to its users. The
+        predefined roles have rights beyond this database too.
+        """
+        for sql in obj.statements:
+            texts = [token.text for token in lexer.tokenize(sql)]
+            if not _is_owner_change(texts):
+                continue
+            owner = lexer.name(texts[-1])
+            if self._name_of(owner) is None or (owner.startswith("pg_") and owner != "pg_database_owner"):
+                return NotSupported(f"the owner {owner}, which is a predefined role or is gone: use ALTER … OWNER TO")
+        return None
 
     def _translated(self, obj: DumpedObject) -> list[Statement]:
         """Returns the object's statements for the store, with the store's names of the roles."""
@@ -328,6 +345,10 @@ def _is_foreign_acl(obj: DumpedObject, kinds: dict[int, str]) -> bool:
     return all(kinds.get(id, "SCHEMA") in ("SCHEMA", "EXTENSION") for id in obj.needs)
 
 
+def _is_owner_change(texts: list[str]) -> bool:
+    return texts[0] == "alter" and texts[-3:-1] == ["owner", "to"]
+
+
 def _with_role_names(sql: str, name_of: RoleNames) -> str | None:
     """Replaces the names of the roles in a statement of pg_dump. Returns None if one has no name in the store."""
     tokens = lexer.tokenize(sql)
@@ -336,7 +357,7 @@ def _with_role_names(sql: str, name_of: RoleNames) -> str | None:
         # TO, FROM and FOR are reserved words, so no name is mistaken for them.
         positions = [at + 1 for at, text in enumerate(texts) if text in ("to", "from")]
         positions += [at + 2 for at in range(len(texts)) if texts[at : at + 2] == ["for", "role"]]
-    elif texts[0] == "alter" and texts[-3:-1] == ["owner", "to"]:
+    elif _is_owner_change(texts):
         positions = [len(texts) - 1]
     else:
         return sql

@@ -28,12 +28,10 @@ from txstore.client import Cluster, Transaction
 from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES, AddedRows, KeptValues, RemovedRows, Texts
-from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import Request, Result, Statement, Value
-from txstore.server.backups import schema
-from txstore.server.moving.access import find_database, mover_statement
+from txstore.server.moving.access import mover_statement
 from txstore.server.moving.changes import Change, Row, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import Diverged, MoveError
+from txstore.server.moving.errors import Diverged, MoveError, is_transient
 
 TIMEOUT_MS = 120_000
 REFRESH_TIMEOUT_MS = 6 * 3_600_000  # no transaction may take longer
@@ -224,15 +222,19 @@ def set_sequences(cluster: Cluster, database: str, values: list[SequenceValue], 
     _commit(cluster, guard, statements)
 
 
-def refresh_views(cluster: Cluster, database: str) -> None:
-    """Refreshes all materialized views of the database, each after those that it reads, and in its own transaction."""
-    info = find_database(cluster, database)
-    if info is None:
-        raise MoveError(f"the database {database} no longer exists in the store. Run `txstore move abandon`")
-    objects = [obj for obj in cluster.definitions(TIMEOUT_MS / 1000) if namespace_of(obj.name) == info.namespace]
-    for view in filter(schema.is_materialized, schema.in_dependency_order(objects)):
-        refresh = mover_statement(database, f"REFRESH MATERIALIZED VIEW {view.sql_name}")
-        cluster.submit(Request([refresh], REFRESH_TIMEOUT_MS, key=str(uuid4())))
+def refresh_views(cluster: Cluster, database: str, views: list[str]) -> None:
+    """Refreshes the materialized views with these SQL names, in this order, and each in its own transaction."""
+    for view in views:
+        refresh = mover_statement(database, f"REFRESH MATERIALIZED VIEW {view}")
+        try:
+            cluster.submit(Request([refresh], REFRESH_TIMEOUT_MS, key=str(uuid4())))
+        except StoreError as error:
+            if is_transient(error):
+                raise
+            raise MoveError(
+                f"the store cannot refresh the materialized view {view}: {error.info.message}. To go on without its "
+                f"rows, run REFRESH MATERIALIZED VIEW {view} WITH NO DATA at the source, and start the mover again"
+            ) from error
 
 
 # -- statements

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from psycopg.sql import Identifier
 
 from txstore.server.moving.changes import SequenceValue, Table
+from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Connection, source_errors
 
 NAME_PATTERN = "^txstore_move_[0-9a-f]{8}$"  # matches the names of the objects that any move makes at the source
@@ -116,7 +117,21 @@ def set_sequences(conn: Connection, values: Iterable[SequenceValue]) -> None:
 
 
 @source_errors()
+def populated_views(conn: Connection) -> list[str]:
+    """Returns the SQL names of the materialized views that are populated, each after those that it reads."""
+    return [view for (view,) in conn.execute(_POPULATED_VIEWS)]
+
+
 def refresh_views(conn: Connection) -> None:
     """Refreshes the materialized views that are populated. It works behind the fence, and waits for their readers."""
-    for (view,) in conn.execute(_POPULATED_VIEWS).fetchall():
-        conn.execute(f"{_USUAL_SETTINGS}; REFRESH MATERIALIZED VIEW {view}")
+    for view in populated_views(conn):
+        try:
+            with source_errors():
+                conn.execute(f"{_USUAL_SETTINGS}; REFRESH MATERIALIZED VIEW {view}")
+        except SourceUnavailable:
+            raise
+        except MoveError as error:
+            raise MoveError(
+                f"the materialized view {view} was not refreshed, because {error}. To go on without its rows, run "
+                f"REFRESH MATERIALIZED VIEW {view} WITH NO DATA at the source, and repeat the command"
+            ) from error

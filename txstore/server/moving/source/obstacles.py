@@ -224,6 +224,11 @@ _COLUMN_TYPES = """
 SELECT attname, attlen < 0, coalesce(nullif(typbasetype, 0), atttypid)::regtype::text
 FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped"""
 _TIME_TYPES = ("date", "timestamp without time zone", "timestamp with time zone")
+_OBJECT_TYPES = (
+    "regclass", "regcollation", "regconfig", "regdictionary", "regnamespace", "regproc", "regprocedure", "regrole",
+    "regtype",
+)  # fmt: skip
+_FIRST_USER_OID = 16_384
 _SIZED_TYPES = ("text", "character varying", "bytea")  # PostgreSQL knows their lengths without reading the values
 
 
@@ -277,6 +282,7 @@ def value_findings(
     """Reads each table once. Returns obstacles for rows that the store cannot hold, and a note on unread tables."""
     too_large = []
     out_of_range = []
+    naming_objects = []
     unread = []
     for number, table in enumerate(tables):
         show(f"reading the source's rows: {number:,} of {len(tables):,} tables")
@@ -285,11 +291,13 @@ def value_findings(
         if counts is None:
             unread.append(str(table))
             continue
-        large_rows, far_rows = counts
+        large_rows, far_rows, naming_rows = counts
         if large_rows:
             too_large.append(f"{large_rows:,} in {table}")
         if far_rows:
             out_of_range.append(f"{far_rows:,} in {table}")
+        if naming_rows:
+            naming_objects.append(f"{naming_rows:,} in {table}")
     obstacles = []
     if too_large:
         problem = f"A row of the store has at most {MAX_ROW_BYTES >> 20} MiB, and some are larger: {listed(too_large)}."
@@ -297,33 +305,44 @@ def value_findings(
     if out_of_range:
         problem = f"The store's dates lie in the years 1 to 9999, and some rows' dates do not: {listed(out_of_range)}."
         obstacles.append(Finding(problem, "Correct them, or use 'infinity' and '-infinity'."))
+    if naming_objects:
+        problem = f"The store keeps no regclass or the like that names one of your objects: {listed(naming_objects)}."
+        obstacles.append(Finding(problem, "Change the type of those columns to text."))
     problem = f"The check has not read the rows of these tables, for lack of rights or time: {listed(unread)}."
     remedy = f"The copy stops at a row of over {MAX_ROW_BYTES >> 20} MiB, or with a date outside the years 1 to 9999."
     return obstacles, [Finding(problem, remedy)] if unread else []
 
 
-def _count_unfit_rows(conn: Connection, table: Table) -> tuple[int, int] | None:
-    """Returns how many rows are too large, and how many have a date out of range, or None if it cannot read them."""
+def _count_unfit_rows(conn: Connection, table: Table) -> tuple[int, int, int] | None:
+    """Returns how many rows are too large, have a date out of range, and name an object, or None without an answer."""
     sizes: list[Composable] = [SQL("0::bigint")]
     far_times: list[Composable] = [SQL("false")]
+    object_names: list[Composable] = [SQL("false")]
     for name, is_variable, type_name in conn.execute(_COLUMN_TYPES, [table.oid]).fetchall():
         column = Identifier(name)
         if type_name in _TIME_TYPES:
             far_times.append(SQL("(isfinite({0}) AND ({0} < '0001-01-01' OR {0} >= '10000-01-01'))").format(column))
+        elif type_name in _OBJECT_TYPES:
+            object_names.append(SQL("{}::oid >= {}").format(column, _FIRST_USER_OID))
         elif type_name in _SIZED_TYPES:
             sizes.append(SQL("coalesce(octet_length({}), 0)").format(column))
         elif is_variable:
-            size = SQL("CASE WHEN pg_column_size({0}) > {1} THEN octet_length({0}::text) ELSE 0 END")
+            # A cast to text could be a function of the type's owner, which would run with the mover's rights.
+            size = SQL("CASE WHEN pg_column_size({0}) > {1} THEN octet_length(concat({0})) ELSE 0 END")
             sizes.append(size.format(column, SMALL_VALUE_BYTES))
-    if len(sizes) == len(far_times) == 1:
-        return 0, 0
-    query = SQL("SELECT /* txstore move */ count(*) FILTER (WHERE {} > {}), count(*) FILTER (WHERE {}) FROM ONLY {}")
-    name = Identifier(table.schema, table.name)
+    if len(sizes) == len(far_times) == len(object_names) == 1:
+        return 0, 0, 0
+    conditions = [
+        SQL("{} > {}").format(SQL(" + ").join(sizes), MAX_ROW_BYTES),
+        SQL(" OR ").join(far_times),
+        SQL(" OR ").join(object_names),
+    ]
+    counts = SQL(", ").join(SQL("count(*) FILTER (WHERE {})").format(condition) for condition in conditions)
+    query = SQL("SELECT /* txstore move */ {} FROM ONLY {}").format(counts, Identifier(table.schema, table.name))
     try:
         with conn.transaction():
             conn.execute(SQL("SET LOCAL statement_timeout = {}").format(SCAN_TIMEOUT_MS))
-            counting = query.format(SQL(" + ").join(sizes), MAX_ROW_BYTES, SQL(" OR ").join(far_times), name)
-            ((large_rows, far_rows),) = conn.execute(counting)
+            ((large_rows, far_rows, naming_rows),) = conn.execute(query)
     except (psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
         return None
-    return large_rows, far_rows
+    return large_rows, far_rows, naming_rows

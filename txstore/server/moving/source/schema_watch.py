@@ -41,8 +41,8 @@ definitions (description, definition) AS (
     FROM relations
   UNION ALL
     SELECT 'the columns of ' || name,
-           (SELECT sum(hashtextextended(concat_ws(' ', attnum, attname, atttypid, atttypmod, attnotnull, attidentity,
-                                                  attgenerated, attcollation, attacl), 0))
+           (SELECT coalesce(sum(hashtextextended(concat_ws(' ', attnum, attname, atttypid, atttypmod, attnotnull,
+                                                           attidentity, attgenerated, attcollation, attacl), 0)), 0)
             FROM pg_attribute WHERE attrelid = relations.oid AND attnum > 0 AND NOT attisdropped)::text
     FROM relations WHERE relkind <> 'S'
   UNION ALL
