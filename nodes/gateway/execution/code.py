@@ -300,6 +300,9 @@ class CodeExecutor(ExternalExecutor):
         If this node's catalog does not show that yet, a shard refuses the plan.
         """
         context = self._plan.context
+        if context.refilled and len(self._plan.written) > 1:
+            # The mover may fill a materialized view, but the view's functions must not add rows that the source lacks.
+            context = replace(context, is_mover=False)
         database = require_database(self._gateway.catalog.table, context.database)
         if (refusal := write_refusal(database, context, self._plan.changed_names)) is not None:
             raise refusal

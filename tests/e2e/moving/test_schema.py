@@ -135,11 +135,12 @@ def test_each_obstacle_is_listed_once(server: SqlServer, source_server: str) -> 
         "name postgres", "extension cube", "rule public.fine kept", "first_wheel, sequence public.second_wheel",
         "public.scratch", "public.events", "public.heir", "public.secrets", "large objects", "txstore_move_0123abcd",
         "SELECT ctid", "SELECT txid_current", "SELECT lo_create", "larger: 1 in public.fine", "not: 1 in public.fine",
-        "objects: 1 in public.audit", "view public.lent: the owner pg_monitor",
+        "objects: 1 in public.audit", "view public.lent: the owner pg_monitor", "public.txstore_notes", "CREATE CAST",
     ]  # fmt: skip
     assert sorted(the_one(report["obstacles"], text) for text in expected) == sorted(report["obstacles"])
     assert "were not tried, as they need a refused one" in report["text"]
     assert "public.in_steps" in the_one(report["differences"], "body of a routine")
+    assert "refers of public.remarks" in the_one(report["differences"], "These CHECKs")
 
 
 def test_the_remedies_give_a_role_all_the_rights_that_it_needs(source_server: str) -> None:

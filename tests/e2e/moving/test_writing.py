@@ -488,3 +488,15 @@ def test_only_the_given_materialized_views_are_refreshed_and_one_that_fails_is_n
     assert copy.rows("TABLE a") == [[11]]
     with pytest.raises(MoveError, match=r"public\.failing: division by zero"):
         writing.refresh_views(copy.cluster, copy.name, ["public.failing"])
+
+
+def test_the_functions_of_a_materialized_view_may_read_the_copy_but_not_write_it(copy):
+    copy.define("""CREATE TABLE t (n int);
+        CREATE FUNCTION total() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM t';
+        CREATE FUNCTION added() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (1) RETURNING n';
+        CREATE MATERIALIZED VIEW reader AS SELECT total() WITH NO DATA;
+        CREATE MATERIALIZED VIEW writer AS SELECT added() WITH NO DATA""")
+    with pytest.raises(MoveError, match="read-only"):
+        writing.refresh_views(copy.cluster, copy.name, ["reader", "writer"])
+    assert copy.rows("TABLE reader") == [[0]]
+    assert copy.rows("TABLE t") == []

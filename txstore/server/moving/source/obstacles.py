@@ -131,6 +131,11 @@ _OBSTACLES = [
         "Filter in views or in the application, and then run DROP POLICY and ALTER TABLE … DISABLE ROW LEVEL SECURITY.",
     ),
     _Rule(
+        """SELECT name FROM relations WHERE relkind IN ('r', 'S') AND name ~ '^"?txstore_|^public[.]"?txstore_'""",
+        "Names that begin with txstore_ belong to the store, so the way back would miss these: {names}.",
+        "Rename them or their schemas.",
+    ),
+    _Rule(
         "SELECT count(*) FROM pg_largeobject_metadata HAVING count(*) > 0",
         "The store has no large objects, and the source has {names}.",
         "Copy them into a column of the type bytea with lo_get, and delete them with lo_unlink.",
@@ -200,6 +205,15 @@ _DIFFERENCES = [
         "The store judges the body of a routine only when it runs, and these seem to use something that it refuses,"
         " such as COMMIT, SET LOCAL, CREATE TEMP, system columns or transaction ids: {names}.",
         "Compare them with docs/reference/unsupported.md.",
+    ),
+    _Rule(
+        """SELECT DISTINCT format('%I of %s', conname, conrelid::regclass) FROM pg_constraint
+        JOIN pg_depend ON classid = 'pg_constraint'::regclass AND objid = pg_constraint.oid
+        JOIN routines ON refclassid = 'pg_proc'::regclass AND refobjid = routines.oid
+        WHERE contype = 'c' AND conrelid <> 0 AND provolatile <> 'i'""",
+        "These CHECKs call functions that may read other rows. The way back writes rows in another order than the"
+        " application, and stops if the source then refuses one: {names}.",
+        "Replace them with triggers. If the way back has stopped, drop the CHECK at the source until you have returned.",
     ),
     _Rule(
         """SELECT 'publication ' || pubname FROM pg_publication WHERE NOT starts_with(pubname, 'txstore_move_')
