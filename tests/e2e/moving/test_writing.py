@@ -126,7 +126,8 @@ def copy(local_cluster, postgres) -> Iterator[Copy]:
     ):
         made = Copy(source, cluster, name)
         yield made
-        made.submit(made.record.deletion())
+        made.record.take_over()  # a test may have replaced the mover
+        made.record.delete()
         made.submit(mover_statement("txstore", f"DROP DATABASE {name}"))
 
 

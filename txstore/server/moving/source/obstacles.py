@@ -213,7 +213,7 @@ _DIFFERENCES = [
         WHERE contype = 'c' AND conrelid <> 0 AND provolatile <> 'i'""",
         "These CHECKs call functions that may read other rows. The way back writes rows in another order than the"
         " application, and stops if the source then refuses one: {names}.",
-        "Replace them with triggers. If the way back has stopped, drop the CHECK at the source until you have returned.",
+        "If a function does read rows, replace its CHECK with a trigger before the move.",
     ),
     _Rule(
         """SELECT 'publication ' || pubname FROM pg_publication WHERE NOT starts_with(pubname, 'txstore_move_')
