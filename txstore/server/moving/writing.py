@@ -231,10 +231,7 @@ def refresh_views(cluster: Cluster, database: str, views: list[str]) -> None:
         except StoreError as error:
             if is_transient(error):
                 raise
-            raise MoveError(
-                f"the store cannot refresh the materialized view {view}: {error.info.message}. To go on without its "
-                f"rows, run REFRESH MATERIALIZED VIEW {view} WITH NO DATA at the source, and start the mover again"
-            ) from error
+            raise MoveError(f"the store cannot refresh {view}: {error.info.message}") from error
 
 
 # -- statements

@@ -131,7 +131,4 @@ def refresh_views(conn: Connection) -> None:
         except SourceUnavailable:
             raise
         except MoveError as error:
-            raise MoveError(
-                f"the materialized view {view} was not refreshed, because {error}. To go on without its rows, run "
-                f"REFRESH MATERIALIZED VIEW {view} WITH NO DATA at the source, and repeat the command"
-            ) from error
+            raise MoveError(f"{view} was not refreshed, because {error}") from error
