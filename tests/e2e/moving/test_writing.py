@@ -126,7 +126,8 @@ def copy(local_cluster, postgres) -> Iterator[Copy]:
     ):
         made = Copy(source, cluster, name)
         yield made
-        made.submit(made.record.deletion())
+        made.record.take_over()  # a test may have replaced the mover
+        made.record.delete()
         made.submit(mover_statement("txstore", f"DROP DATABASE {name}"))
 
 
@@ -476,12 +477,27 @@ def test_every_node_continues_the_sequences_where_the_source_has_left_them(copy,
             assert drawn.rows == [[101 + step, 101 + step, 100 + count + step]]
 
 
-def test_materialized_views_are_refreshed_after_those_that_they_read(copy):
+def test_only_the_given_materialized_views_are_refreshed_and_one_that_fails_is_named(copy):
     copy.define("""CREATE TABLE t (n int);
         CREATE VIEW between_them AS SELECT 0 AS n;
         CREATE MATERIALIZED VIEW a AS SELECT n + 1 AS n FROM between_them WITH NO DATA;
         CREATE MATERIALIZED VIEW b AS SELECT 2 * n AS n FROM t WITH NO DATA;
+        CREATE MATERIALIZED VIEW failing AS SELECT 1 / (n - 5) FROM t WITH NO DATA;
         CREATE OR REPLACE VIEW between_them AS TABLE b""")
     copy.load(copy.watch("t"), [["5"]])
-    writing.refresh_views(copy.cluster, copy.name)
+    writing.refresh_views(copy.cluster, copy.name, ["public.b", "public.a"])
     assert copy.rows("TABLE a") == [[11]]
+    with pytest.raises(MoveError, match=r"public\.failing: division by zero"):
+        writing.refresh_views(copy.cluster, copy.name, ["public.failing"])
+
+
+def test_the_functions_of_a_materialized_view_may_read_the_copy_but_not_write_it(copy):
+    copy.define("""CREATE TABLE t (n int);
+        CREATE FUNCTION total() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM t';
+        CREATE FUNCTION added() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (1) RETURNING n';
+        CREATE MATERIALIZED VIEW reader AS SELECT total() WITH NO DATA;
+        CREATE MATERIALIZED VIEW writer AS SELECT added() WITH NO DATA""")
+    with pytest.raises(MoveError, match="read-only"):
+        writing.refresh_views(copy.cluster, copy.name, ["reader", "writer"])
+    assert copy.rows("TABLE reader") == [[0]]
+    assert copy.rows("TABLE t") == []

@@ -261,6 +261,9 @@ class _Attempt:
         """The mover's copy of the order may be outdated, so the store checks it."""
         self._enter(phase, *statements, self._record.order_guard(order))
 
+    def _refresh_stores_views(self) -> None:
+        writing.refresh_views(self._cluster, self._database, catalog.populated_views(self._control))
+
     def _refresh_views(self, refresh: Callable[[], None]) -> None:
         """A view whose query fails must not keep the user from switching, so that is only a warning."""
         activity = self._progress.activity
@@ -336,7 +339,7 @@ class _Attempt:
             self._progress.activity = "applying the changes of the meantime"
             self._follower.apply_batch()
             return
-        self._refresh_views(lambda: writing.refresh_views(self._cluster, self._database))
+        self._refresh_views(self._refresh_stores_views)
         self._record.state = replace(self._record.state, copied_at={})
         self._enter(Phase.FOLLOWING)
 
@@ -357,7 +360,7 @@ class _Attempt:
             except FenceBlocked as error:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
-            self._refresh_views(lambda: writing.refresh_views(self._cluster, self._database))
+            self._refresh_views(self._refresh_stores_views)
             self._prepared_for = order.id
         self._progress.activity = "catching up for the cutover"
         started_at = time.monotonic()
