@@ -55,7 +55,7 @@ def copied(address, database, guard=None):
 
 @pytest.fixture(scope="module")
 def source_server() -> Iterator[str]:
-    with postgres.server(*SETTINGS, binaries=postgres.BINARIES_15) as address:
+    with postgres.server(*SETTINGS) as address:
         execute(address, schema_sources.ROLES)
         yield address
 
@@ -106,6 +106,7 @@ def the_one(findings: list[str], text: str) -> str:
     return finding
 
 
+@pytest.mark.long
 def test_a_usual_database_has_no_obstacle_and_the_check_leaves_nothing_behind(server: SqlServer, shop: str) -> None:
     execute(make_conninfo(**server.options()), "CREATE DATABASE txstore_move_check")  # as after a killed check
     databases = set(column(server, "SELECT datname FROM pg_database")) - {"txstore_move_check"}
@@ -177,7 +178,7 @@ def test_the_copy_has_the_whole_schema_and_lets_nobody_in(server: SqlServer, sho
     assert column(server, "SELECT username FROM auth_user", **bob) == []
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         column(server, "SELECT id FROM orders", **bob)  # the source's `writers` are not the store's
-    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction, match="cutover"):
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction, match="is a copy"):
         column(
             server, "INSERT INTO orders DEFAULT VALUES RETURNING id", user="shop", password="of the shop", dbname="shop"
         )
@@ -190,6 +191,7 @@ def test_the_copy_has_the_whole_schema_and_lets_nobody_in(server: SqlServer, sho
     assert "log_min_duration_statement" in the_one(notes, "settings of the database")
 
 
+@pytest.mark.long
 def test_a_copy_replaces_only_the_database_of_its_own_move(server: SqlServer, source_server: str) -> None:
     address = new_source(source_server, "small", "CREATE TABLE t (id int PRIMARY KEY)")
     execute(make_conninfo(**server.options()), "CREATE DATABASE taken")
@@ -223,7 +225,7 @@ def test_two_hundred_tables_are_copied(server: SqlServer, source_server: str) ->
 
 
 @pytest.mark.long
-def test_postgresql_18_with_a_linguistic_collation_has_only_differences(server: SqlServer) -> None:
+def test_a_source_with_a_linguistic_collation_has_only_differences(server: SqlServer) -> None:
     with postgres.server(*SETTINGS, "timezone=Asia/Tokyo") as source_server:
         creation = "CREATE DATABASE shop TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'de'"
         execute(source_server, schema_sources.ROLES, creation)

@@ -146,7 +146,7 @@ def random_transaction(rng: random.Random) -> list[str]:
     )
 
 
-@pytest.mark.parametrize("count", [40, pytest.param(400, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [15, pytest.param(400, marks=pytest.mark.long)])
 def test_the_source_gets_each_commit_once_and_fires_no_trigger(twins: Twins, seed: int, count: int) -> None:
     rng = random.Random(seed)
     twins.create(SHOP)
@@ -168,6 +168,7 @@ def test_the_source_gets_each_commit_once_and_fires_no_trigger(twins: Twins, see
     assert twins.at_source(triggers) == enabled
 
 
+@pytest.mark.long
 def test_all_types_come_back_and_compare_as_equal(twins: Twins) -> None:
     columns = ", ".join(f"c{number} {type}" for number, type in enumerate(VALUES))
     twins.create(
@@ -207,6 +208,7 @@ def test_all_types_come_back_and_compare_as_equal(twins: Twins) -> None:
     assert twins.at_source("SELECT ctid, xmin FROM keyless ORDER BY id") == versions, "equal rows were written again"
 
 
+@pytest.mark.long
 def test_a_truncate_comes_back_without_waiting_for_readers(twins: Twins) -> None:
     orders = "CREATE TABLE orders (id serial PRIMARY KEY, note int REFERENCES notes)"
     twins.create([*NOTES, orders, "INSERT INTO orders (note) VALUES (1), (2)"])

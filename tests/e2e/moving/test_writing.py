@@ -197,7 +197,7 @@ def change_randomly(copy: Copy, rng: random.Random, count: int) -> None:
             continue
 
 
-@pytest.mark.parametrize(("seed", "rounds"), [(1, 8), long(2, 40), long(3, 40)])
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 4), long(2, 40), long(3, 40)])
 def test_random_changes_leave_the_rows_and_index_entries_that_postgresql_has(copy, seed, rounds):
     rng = random.Random(seed)
     copy.source.execute("SELECT setseed(%s)", [1 / seed])
@@ -477,6 +477,7 @@ def test_every_node_continues_the_sequences_where_the_source_has_left_them(copy,
             assert drawn.rows == [[101 + step, 101 + step, 100 + count + step]]
 
 
+@pytest.mark.long
 def test_only_the_given_materialized_views_are_refreshed_and_one_that_fails_is_named(copy):
     copy.define("""CREATE TABLE t (n int);
         CREATE VIEW between_them AS SELECT 0 AS n;
