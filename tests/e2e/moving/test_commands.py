@@ -216,6 +216,22 @@ def test_a_lost_slot_stops_the_mover_and_the_cutover_but_not_abandon(move: Move)
     assert move.at_source(TRACES) == []
 
 
+@pytest.mark.long
+def test_the_slot_counts_as_growing_while_the_mover_is_cut_off_from_the_source(move: Move) -> None:
+    def progress() -> Progress:
+        move.source.execute(ADD_NOTE)
+        return move.record.read(Progress)
+
+    mover = move.follow()
+    eventually(lambda: progress().wal_bytes_per_s > 0, mover.output)
+    move.cut_off_source()
+    eventually(lambda: "does not answer" in progress().problem, mover.output)
+    cut_off_at = progress().reported_at
+    eventually(lambda: progress().reported_at > cut_off_at, mover.output)  # this one has certainly not seen the slot
+    slot_bytes = progress().slot_bytes
+    eventually(lambda: progress().slot_bytes > slot_bytes, mover.output)
+
+
 # -- orders
 
 

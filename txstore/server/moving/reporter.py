@@ -13,6 +13,7 @@ from txstore.server.moving.errors import MoveError
 from txstore.server.moving.record import Order, Progress, Record
 from txstore.server.moving.source import slots
 from txstore.server.moving.source.address import Connection, Source
+from txstore.server.moving.status import slot_size_after
 
 INTERVAL_S = 1.0
 RATE_WINDOW_S = 60.0  # the rate of the source's log is averaged over about this time
@@ -84,6 +85,7 @@ class Reporter:
             status = slots.slot_status(self._connection, self._slot)
         except MoveError:
             self._disconnect()
+            self._assume_growth()
             return
         progress = self.progress
         progress.slot_bytes = status.retained_bytes if status else 0
@@ -98,6 +100,14 @@ class Reporter:
             weight = min(1.0, elapsed_s / RATE_WINDOW_S) if progress.wal_bytes_per_s else 1.0
             progress.wal_bytes_per_s += weight * ((status.current_lsn - lsn) / elapsed_s - progress.wal_bytes_per_s)
         self._last_sample = (now, status.current_lsn)
+
+    def _assume_growth(self) -> None:
+        """A source that is only cut off from the mover goes on writing its log, so the health check must still warn."""
+        progress = self.progress
+        elapsed_s = time.time() - (progress.reported_at or time.time())
+        size = slot_size_after(progress, elapsed_s)
+        progress.slot_bytes = size.retained_bytes
+        progress.slot_room_bytes = size.room_bytes
 
     def _disconnect(self) -> None:
         if self._connection is not None:

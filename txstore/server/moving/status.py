@@ -114,8 +114,13 @@ def lag_s(progress: Progress) -> float:
 
 
 def slot_size(progress: Progress) -> SlotSize:
-    """Only a mover asks the source. Without one, this assumes that the source's log grows as it last did."""
-    growth_bytes = round(progress.wal_bytes_per_s * silent_s(progress))
+    """Only a mover asks the source. Without one, this is an estimate."""
+    return slot_size_after(progress, silent_s(progress))
+
+
+def slot_size_after(progress: Progress, elapsed_s: float) -> SlotSize:
+    """Assumes that the source's log has gone on growing as it last did."""
+    growth_bytes = round(progress.wal_bytes_per_s * elapsed_s)
     room_bytes = progress.slot_room_bytes
     if room_bytes is not None:
         room_bytes = max(0, room_bytes - growth_bytes)
