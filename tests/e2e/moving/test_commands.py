@@ -271,6 +271,24 @@ def test_an_open_writer_fails_the_cutover_and_is_named(move: Move) -> None:
 
 
 @pytest.mark.long
+def test_an_enabled_subscription_fails_the_cutover_because_it_would_pass_the_fence(move: Move) -> None:
+    move.source.execute("CREATE SUBSCRIPTION feed CONNECTION 'port=1' PUBLICATION news WITH (connect = false)")
+    try:
+        move.source.execute("ALTER SUBSCRIPTION feed ENABLE")
+        move.follow()
+        assert "the store never gets: feed" in move.run("cutover", "--yes", status=1)
+        assert move.writable_sides() == {"source"}
+        move.source.execute("ALTER SUBSCRIPTION feed DISABLE")
+        move.run("cutover", "--yes")
+        assert move.writable_sides() == {"store"}
+    finally:
+        # A database with a subscription cannot be dropped.
+        move.source.execute(f"SET txstore.mover = '{move.record.read(Identity).name}'")
+        move.source.execute("ALTER SUBSCRIPTION feed DISABLE; ALTER SUBSCRIPTION feed SET (slot_name = NONE)")
+        move.source.execute("DROP SUBSCRIPTION feed")
+
+
+@pytest.mark.long
 def test_an_open_writer_fails_verify_and_the_mover_goes_on(move: Move) -> None:
     mover = move.follow()
     with move.connect() as writer, writer.transaction():

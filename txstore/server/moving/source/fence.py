@@ -9,6 +9,7 @@ instead would deadlock again and again with an application that writes to them i
 and the definitions of views ignore snapshots, so this also holds for transactions that began earlier.
 
 The fence does not stop `nextval`. It stops DDL only if the mover is a superuser, because that needs an event trigger.
+A subscription fires no statement's trigger, so the fence is not raised while the database has an enabled one.
 """
 
 from __future__ import annotations
@@ -61,11 +62,15 @@ _OPEN_TABLES = f"""SELECT sql_name, tgname IS NOT NULL FROM ({USER_RELATIONS}) r
     LEFT JOIN pg_trigger ON tgrelid = relation.oid AND tgname = '{{name}}'
     WHERE relkind IN ('r', 'p') AND tgenabled IS DISTINCT FROM 'A' ORDER BY 1"""
 _FENCED_TABLES = "SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s ORDER BY 1"
+_ENABLED_SUBSCRIPTIONS = """
+SELECT quote_ident(subname) FROM pg_subscription JOIN pg_database ON pg_database.oid = subdbid
+WHERE subenabled AND datname = current_database() ORDER BY 1"""
 
 
 @source_errors()
 def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
     """Adds the triggers that are missing, while the application goes on. Raises FenceBlocked as `raise_fence` does."""
+    _refuse_subscriptions(conn)
     with _giving_up():
         if not _has_view(conn, name):
             change_schema(conn, name, [], _helper_objects(conn, name), timeout_s)
@@ -78,7 +83,8 @@ def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
 def raise_fence(conn: Connection, name: str, timeout_s: float) -> None:
     """Prepares the fence, and returns once the writers in flight have ended and all later ones are refused.
 
-    Raises FenceBlocked if it has waited about `timeout_s` for one lock. Then the application goes on writing.
+    Raises FenceBlocked if it has waited about `timeout_s` for one lock, or if a subscription is enabled. Then the
+    application goes on writing.
     """
     prepare_fence(conn, name, timeout_s)
     if not is_raised(conn, name):
@@ -111,6 +117,14 @@ def _giving_up() -> Iterator[None]:
         yield
     except Blocked as error:
         raise FenceBlocked(f"the writes at the source were not stopped, because {error}") from None
+
+
+def _refuse_subscriptions(conn: Connection) -> None:
+    if subscriptions := [subscription for (subscription,) in conn.execute(_ENABLED_SUBSCRIPTIONS)]:
+        raise FenceBlocked(
+            "the writes at the source were not stopped, because these subscriptions would go on writing rows that the "
+            f"store never gets: {', '.join(subscriptions)}. Run ALTER SUBSCRIPTION … DISABLE there, and try again"
+        )
 
 
 def _has_view(conn: Connection, name: str) -> bool:

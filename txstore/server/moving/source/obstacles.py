@@ -220,7 +220,7 @@ _DIFFERENCES = [
         UNION SELECT 'subscription ' || subname FROM pg_subscription JOIN pg_database ON pg_database.oid = subdbid
             WHERE datname = current_database()""",
         "Logical replication is not moved: {names}.",
-        "Give subscribers the store's change feeds instead. End subscriptions before the cutover, which stops them.",
+        "Give subscribers the store's change feeds instead. The cutover fails until you disable the subscriptions.",
     ),
     _Rule(
         "SELECT gid FROM pg_prepared_xacts",
