@@ -29,6 +29,7 @@ from txstore.server.moving import reading
 from txstore.server.moving.access import find_database, mover_statement
 from txstore.server.moving.record import Identity, Phase, Progress, Record, State
 from txstore.server.moving.source.fence import prepare_fence
+from txstore.server.moving.source.obstacles import MAX_SEQUENCES
 
 READ_ONLY = "25006"
 HISTORY_KEPT_MS = 10_000
@@ -410,6 +411,40 @@ def test_a_cutover_does_not_happen_after_its_command_was_interrupted(move: Move)
     output_of(command, 130)
     assert move.writable_sides() == {"source"}
     eventually(move.are_sides_equal)
+
+
+@pytest.mark.long
+def test_a_command_that_loses_its_terminal_gives_the_writes_back_without_a_mover(move: Move) -> None:
+    stop(move.follow())
+    with move.held_switch("cutover") as command:
+        command.process.send_signal(signal.SIGHUP)
+        eventually(lambda: move.record.open_order() is None)
+    output_of(command, 130)
+    assert move.writable_sides() == {"source"}
+
+
+@pytest.mark.long
+def test_a_check_that_stops_the_way_back_can_be_dropped_at_the_source(move: Move) -> None:
+    move.source.execute("CREATE TABLE offers (id int PRIMARY KEY, until timestamptz CHECK (until > now()))")
+    stop(move.follow())
+    move.run("cutover", "--yes")
+    move.store.execute("INSERT INTO offers VALUES (1, now() + interval '1 microsecond')")
+    assert "drop the source's constraint" in move.run("back", "--yes", status=1)
+    assert move.writable_sides() == {"store"}
+
+    with move.source.transaction():
+        move.source.execute(f"SET LOCAL txstore.mover = '{move.record.read(Identity).name}'")
+        move.source.execute("ALTER TABLE offers DROP CONSTRAINT offers_until_check")
+    move.run("back", "--yes")
+    assert move.at_source("SELECT id FROM offers") == [(1,)]
+
+
+@pytest.mark.long
+def test_a_source_with_too_many_sequences_for_the_way_back_is_refused(move: Move) -> None:
+    for number in range(MAX_SEQUENCES):
+        move.source.execute(f"CREATE SEQUENCE counter_{number}")
+    assert f"has {MAX_SEQUENCES + 2} sequences" in output_of(move.start_mover(), 1)
+    assert move.at_source(TRACES) == []
 
 
 @pytest.mark.long

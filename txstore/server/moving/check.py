@@ -37,7 +37,7 @@ LINE_WIDTH = 118
 # The estimates use these rates, which are a little below those of three compiled nodes on two cores. There, `make move`
 # copied 5 million entries with 1 GB in 136 s, and each node then had 1.2 times the source's size. An *entry* is a row
 # of a table or of one of its indexes.
-SCHEMA_OBJECTS_PER_S = 40
+SCHEMA_OBJECTS_PER_S = 80
 COPIED_ENTRIES_PER_S = 50_000
 COPIED_BYTES_PER_S = 15_000_000
 DISK_BYTES_PER_SOURCE_BYTE = 1.5  # for one replica, with its log

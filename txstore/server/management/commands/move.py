@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import getpass
+import os
 import shlex
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -123,7 +125,7 @@ class Command(BaseCommand):
         if (state := record.read(State)) is not None and state.phase == Phase.RETURNED:
             advice = f"To move it again, first drop the store's outdated copy with `{MANAGE} move abandon`"
             raise MoveError(f"the database {database} has gone back to the source. {advice}")
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so the mover reports that it has stopped
+        _treat_signals_as_ctrl_c()  # so the mover reports that it has stopped
         with _terminal() as terminal:
             Mover(record, source, identity, terminal, jobs).run()
         self._print([f"The move of {database} has ended.", *_next_commands(record)])
@@ -185,13 +187,27 @@ class Command(BaseCommand):
             raise MoveError(error.reason) from None
 
     def _carry_out(self, record: Record, identity: Identity, action: Action) -> Answer:
-        signal.signal(signal.SIGTERM, signal.default_int_handler)  # so a side gets its writes back first
+        _treat_signals_as_ctrl_c()  # so a side gets its writes back first
         with _terminal() as terminal:
             return orders.carry_out(record, identity, action, terminal)
 
     def _print(self, lines: list[str]) -> None:
         self.stdout.write("\n".join(lines))
         self.stdout.flush()
+
+
+def _treat_signals_as_ctrl_c() -> None:
+    def on_hangup(number: int, frame: object) -> None:
+        # The terminal is gone, so a later message would fail and stop the rollback.
+        nowhere = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(nowhere, sys.stdout.fileno())
+        os.dup2(nowhere, sys.stderr.fileno())
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the kernel and the shell may each send one
+        raise KeyboardInterrupt
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # as under nohup
+        signal.signal(signal.SIGHUP, on_hangup)
 
 
 def _error_console() -> Console:
@@ -258,7 +274,8 @@ def _confirm(question: str, yes: bool) -> None:
 
 
 def _leftovers(name: str) -> str:
-    drops = f"SELECT pg_drop_replication_slot('{name}'); DROP PUBLICATION {name};"
+    slot = f"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = '{name}';"
+    drops = f"{slot} DROP PUBLICATION {name};"
     return f"If the source still exists, run there: {drops} To let it take writes: DROP SCHEMA {name} CASCADE;"
 
 

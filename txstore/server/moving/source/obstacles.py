@@ -21,6 +21,8 @@ from txstore.server.moving.source.dump import MOVE_PREFIX
 OLDEST_VERSION = 13
 NEWEST_VERSION = 18  # pg_dump reads no server that is newer than itself
 NEEDED_SLOTS = 2  # one follows the changes, and a temporary one gives a snapshot to a resumed copy or to `verify`
+# Closing a database changes all its sequences in one schema change, whose size is limited (nodes/sql/ddl/databases.py).
+MAX_SEQUENCES = 1_400
 SCAN_TIMEOUT_MS = 120_000  # for one table
 SMALL_VALUE_BYTES = 2_000  # PostgreSQL compresses at most 255-fold, so the text of such a value is far from the limit
 
@@ -53,6 +55,12 @@ def _lacking_slots(setting: str, view: str) -> str:
 
 _RESTART = "and restart PostgreSQL."
 _OBSTACLES = [
+    _Rule(
+        f"SELECT count(*) FROM relations WHERE relkind = 'S' HAVING count(*) > {MAX_SEQUENCES}",
+        f"The source has {{names}} sequences. With over {MAX_SEQUENCES:,}, the store cannot stop its writes for the way"
+        " back.",
+        "Drop the unused ones, or stop the writes and use pg_dump and pg_restore.",
+    ),
     _Rule(
         "SELECT 1 WHERE pg_is_in_recovery()",
         "The source is a standby, in which the move can neither publish tables nor stop the writes.",

@@ -189,5 +189,8 @@ def _refusals(owner: str) -> Iterator[None]:
 
 
 def _diverged(reason: str) -> Diverged:
-    advice = "Make the rows of both sides agree, or give up the way back with `txstore move finish`"
+    advice = (
+        "Correct that row or drop the source's constraint, and start the mover again. Or give up the way back with "
+        "`txstore move finish`"
+    )
     return Diverged(f"{one_line(reason)}. The source stays as it was before these changes. {advice}")
