@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from txstore.protocol import ids
-from txstore.protocol.requests import Result, StatementText, Trace, TraceStep, TxnStatus, TxnSummary, TxnSummaryPage
+from txstore.protocol.requests import StatementText, Trace, TraceStep, TxnStatus, TxnSummary, TxnSummaryPage
 
 TXN = ids.to_text(ids.new_txn_id(7 << 16, 2, 1, 1, "c1", b"abc"))
 OTHER = ids.to_text(ids.new_txn_id(7 << 16, 1, 1, 9, "c1", b"abc"))
@@ -36,10 +36,6 @@ class FakeCluster:
 
     def metrics(self, timeout: float) -> list[Any]:
         return []
-
-    def execute(self, sql: str, params: Any = (), timeout: float | None = None) -> Result:
-        """Every table is empty."""
-        return Result()
 
     def trace(self, id: str) -> Any:
         return self._respond("trace", id)

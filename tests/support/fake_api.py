@@ -94,6 +94,10 @@ class FakeCluster:
     def query(self, sql: str, params: list[Any], timeout: float) -> Any:
         return self._respond("query", params)
 
+    def execute(self, sql: str, params: list[Any], timeout: float) -> Result:
+        """Every table is empty."""
+        return Result()
+
     def txn_status(self, id: str) -> Any:
         return self._respond("txn_status", id)
 
