@@ -104,7 +104,11 @@ CREATE VIEW lent AS TABLE fine;
 ALTER VIEW lent OWNER TO pg_monitor;
 CREATE TABLE txstore_notes (id int);
 CREATE FUNCTION is_fine(int) RETURNS bool STABLE LANGUAGE sql AS 'SELECT $1 IN (SELECT id FROM public.fine)';
-CREATE TABLE remarks (id int CONSTRAINT refers CHECK (is_fine(id)));
+CREATE DOMAIN birthday AS date CONSTRAINT past CHECK (VALUE < CURRENT_DATE);
+CREATE TABLE remarks (id int CONSTRAINT refers CHECK (is_fine(id)) CONSTRAINT positive CHECK (abs(id) > 0),
+    until timestamptz CONSTRAINT future CHECK (until > now()));
+CREATE SCHEMA txstore_move_x;
+CREATE TABLE txstore_move_x.own (id int);
 CREATE RULE kept AS ON DELETE TO fine DO INSTEAD NOTHING;
 CREATE SEQUENCE first_wheel MAXVALUE 3 CYCLE;
 CREATE SEQUENCE second_wheel MAXVALUE 3 CYCLE;

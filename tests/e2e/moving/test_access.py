@@ -32,7 +32,6 @@ from txstore.server.moving.access import (
     closed_creation,
     find_database,
     mover_statement,
-    read_access,
 )
 
 CUTOVER = "is a copy of a PostgreSQL database"
@@ -150,7 +149,7 @@ def test_a_database_has_its_move_until_it_is_opened_and_the_mover_can_drop_it(cl
     assert find_database(client, "it's new") == replace(created, access=Access.OPEN, move="")
     submit(client, access_change("it's new", Access.CLOSED))
     submit(client, mover_statement("txstore", 'DROP DATABASE "it\'s new"'))
-    assert read_access(client, "it's new") is None
+    assert find_database(client, "it's new") is None
     with pytest.raises(NotSupported, match="built-in database txstore"):
         submit(client, access_change("txstore", Access.CLOSED))
 
@@ -226,7 +225,7 @@ def test_only_the_clusters_own_programs_act_as_the_mover(
         for sql in (opening.sql, closed_creation("other", "txstore_move_3").sql):
             with pytest.raises(psycopg.errors.SyntaxError, match="not recognized"):
                 superuser.execute(sql)
-    assert read_access(client, "shop") == Access.CLOSED
+    assert find_database(client, "shop").access == Access.CLOSED
 
 
 def test_the_client_and_a_load_cannot_write(shop: Cluster) -> None:

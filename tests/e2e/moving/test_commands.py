@@ -17,6 +17,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from tests.e2e.moving.rehearsal.testbed import Command, Connection
+from tests.support.clocks import faketime_environment, set_clock
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.postgres import server
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
@@ -24,10 +25,11 @@ from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.requests import Request
+from txstore.server.backups import dump
 from txstore.server.config.data_dir import DataDir
-from txstore.server.moving import reading
 from txstore.server.moving.access import find_database, mover_statement
 from txstore.server.moving.record import Identity, Phase, Progress, Record, State
+from txstore.server.moving.reporter import INTERVAL_S
 from txstore.server.moving.source.fence import prepare_fence
 from txstore.server.moving.source.obstacles import MAX_SEQUENCES
 
@@ -59,6 +61,7 @@ class Move:
         admin.execute(f"CREATE DATABASE {self.database}")
         self.source = self.connect()
         self.source.execute(SCHEMA)
+        self.variables: dict[str, str] = {}  # the next commands get these in their environment
         self._directory = directory
         self._home = cluster.directory
         self._commands: list[Command] = []
@@ -84,7 +87,8 @@ class Move:
     def start(self, *arguments: str) -> Command:
         variables = {"DJANGO_SETTINGS_MODULE": "tests.support.server_settings", "TXSTORE_HOME": str(self._home)}
         output_file = self._directory / f"{next(self._command_numbers):02}-{arguments[0]}.log"
-        self._commands.append(Command((*arguments, "--database", self.database), os.environ | variables, output_file))
+        environment = os.environ | variables | self.variables
+        self._commands.append(Command((*arguments, "--database", self.database), environment, output_file))
         return self._commands[-1]
 
     def run(self, *arguments: str, status: int = 0) -> str:
@@ -228,7 +232,8 @@ def test_the_slot_counts_as_growing_while_the_mover_is_cut_off_from_the_source(m
     move.cut_off_source()
     eventually(lambda: "does not answer" in progress().problem, mover.output)
     cut_off_at = progress().reported_at
-    eventually(lambda: progress().reported_at > cut_off_at, mover.output)  # this one has certainly not seen the slot
+    # This report has certainly not seen the slot.
+    eventually(lambda: progress().reported_at > cut_off_at + INTERVAL_S, mover.output)
     slot_bytes = progress().slot_bytes
     eventually(lambda: progress().slot_bytes > slot_bytes, mover.output)
 
@@ -379,7 +384,7 @@ def test_back_has_every_commit_after_the_history_has_expired(move: Move) -> None
     move.run("cutover", "--yes")
     move.store.execute("DELETE FROM notes WHERE id = 1")
     move.store.execute("UPDATE notes SET body = 'changed'")
-    changed_ts = reading.now(move.operator)
+    changed_ts = dump.now(move.operator)
     eventually(has_expired)
 
     move.run("back", "--yes")
@@ -399,6 +404,59 @@ def test_back_succeeds_even_if_the_removal_after_it_fails(move: Move) -> None:
     assert move.at_source(TRACES) == []
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("hours", [-1, 1])
+def test_a_command_and_the_mover_may_have_different_clocks(move: Move, tmp_path: Path, hours: int) -> None:
+    mover = move.follow()
+    set_clock(tmp_path / "clock", hours)
+    move.variables = faketime_environment(tmp_path / "clock")
+    assert "Mover: runs on" in move.run("status")
+    assert "another mover" not in move.run("cutover", "--yes")
+
+    with move.held_switch("back") as command:
+        command.kill()
+        eventually(lambda: move.writable_sides() == {"store"}, mover.output)
+    mover.kill()
+    eventually(lambda: "Mover: silent for" in move.run("status"))
+
+
+@pytest.mark.long
+def test_a_command_leaves_another_database_at_the_sources_address_alone(move: Move) -> None:
+    stop(move.follow())
+    move.source.close()
+    eventually(lambda: not move.admin.execute(f"SELECT {MOVERS}", [move.database]).rowcount)
+    move.admin.execute(f"ALTER DATABASE {move.database} RENAME TO old_{move.database}")
+    move.admin.execute(f"CREATE DATABASE {move.database}")
+    move.source = move.connect()
+    move.source.execute(SCHEMA)
+
+    for subcommand in ("cutover", "abandon"):
+        assert "leads to another database" in move.run(subcommand, "--yes", status=1)
+    assert move.at_source(TRACES) == []
+    assert move.phase == Phase.FOLLOWING
+    move.run("abandon", "--yes", "--without-source")
+    move.admin.execute(f"DROP DATABASE old_{move.database}")
+
+
+@pytest.mark.long
+def test_a_missing_password_does_not_count_as_a_lost_source(move: Move) -> None:
+    ((rules_file,),) = move.admin.execute("SHOW hba_file")
+    rules = Path(rules_file)
+    stop(move.follow())
+    rules.write_text(f"host {move.database} all all scram-sha-256\n{rules.read_text()}")
+    move.admin.execute("SELECT pg_reload_conf()")
+
+    def is_refused() -> bool:
+        with suppress(psycopg.OperationalError):
+            move.connect().close()
+            return False
+        return True
+
+    eventually(is_refused)
+    assert "asks for a password" in move.run("abandon", "--yes", "--without-source", status=1)
+    assert move.phase == Phase.FOLLOWING
+
+
 # -- interruptions
 
 
@@ -407,9 +465,8 @@ def test_a_cutover_does_not_happen_after_its_command_was_interrupted(move: Move)
     move.follow()
     with move.held_switch("cutover") as command:
         command.process.terminate()
-        eventually(lambda: move.record.open_order() is None)
-    output_of(command, 130)
-    assert move.writable_sides() == {"source"}
+        output_of(command, 130)
+        assert move.writable_sides() == {"source"}
     eventually(move.are_sides_equal)
 
 
@@ -418,9 +475,8 @@ def test_a_command_that_loses_its_terminal_gives_the_writes_back_without_a_mover
     stop(move.follow())
     with move.held_switch("cutover") as command:
         command.process.send_signal(signal.SIGHUP)
-        eventually(lambda: move.record.open_order() is None)
-    output_of(command, 130)
-    assert move.writable_sides() == {"source"}
+        output_of(command, 130)
+        assert move.writable_sides() == {"source"}
 
 
 @pytest.mark.long

@@ -48,7 +48,7 @@ def report(cluster: Cluster, phase: Phase, age_s: float = 0, **progress: Any) ->
         move.create(Identity("txstore_move_00000000", SOURCE))
     move.take_over()
     move.save(State(phase))
-    move.save(Progress(time.time() - age_s, "a.example", **progress))
+    move.report(Progress(time.time() - age_s, "a.example", **progress))
 
 
 def sample(**thresholds: float) -> CheckSample:

@@ -141,7 +141,10 @@ def test_each_obstacle_is_listed_once(server: SqlServer, source_server: str) -> 
     assert sorted(the_one(report["obstacles"], text) for text in expected) == sorted(report["obstacles"])
     assert "were not tried, as they need a refused one" in report["text"]
     assert "public.in_steps" in the_one(report["differences"], "body of a routine")
-    assert "refers of public.remarks" in the_one(report["differences"], "These CHECKs")
+    checks = "one: future of public.remarks, past of public.birthday, refers of public.remarks."
+    assert checks in the_one(report["differences"], "These CHECKs")
+    assert "txstore_move_x.own" in the_one(report["obstacles"], "belong to the store")
+    assert "txstore_move_x" not in the_one(report["obstacles"], "of another move")
 
 
 def test_the_remedies_give_a_role_all_the_rights_that_it_needs(source_server: str) -> None:

@@ -16,6 +16,7 @@ from tests.support.cluster import running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, SnapshotTooOld
+from txstore.server.backups import dump
 from txstore.server.moving import reading, verify, way_back
 from txstore.server.moving.changes import SequenceValue
 from txstore.server.moving.errors import Diverged, SchemaChanged
@@ -158,7 +159,7 @@ def test_the_source_gets_each_commit_once_and_fires_no_trigger(twins: Twins, see
         for _ in range(10):
             with suppress(ConstraintViolation):
                 twins.commit(*random_transaction(rng))
-            timestamps.append(reading.now(twins.cluster))
+            timestamps.append(dump.now(twins.cluster))
         until = rng.choice(timestamps)
         assert rng.choice(movers).catch_up(until) == until
         twins.assert_equal(until)

@@ -13,7 +13,8 @@ from psycopg.conninfo import make_conninfo
 
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.server.moving import reading, verify, way_back
+from txstore.server.backups import dump
+from txstore.server.moving import verify, way_back
 from txstore.server.moving.changes import Table
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.catalog import list_tables
@@ -43,7 +44,7 @@ class Twins:
         self.tables = list_tables(self.conn)
         raise_fence(self.conn, NAME, TIMEOUT_S)
         self.application.execute(f"SET txstore.mover = '{NAME}'")  # so that a test can falsify the source
-        way_back.begin(self.conn, NAME, reading.now(self.cluster))
+        way_back.begin(self.conn, NAME, dump.now(self.cluster))
 
     def commit(self, *statements: str) -> int:
         """Runs the statements in one transaction of the store, and returns its commit timestamp."""
@@ -71,7 +72,7 @@ class Twins:
 
     def compare(self, show: verify.Show = lambda step, rows: None) -> verify.Comparison:
         with open_snapshot(self.source) as snapshot:
-            return verify.compare(snapshot, self.cluster, self.database, reading.now(self.cluster), self.tables, show)
+            return verify.compare(snapshot, self.cluster, self.database, dump.now(self.cluster), self.tables, show)
 
 
 @contextmanager

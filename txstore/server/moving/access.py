@@ -12,15 +12,31 @@ If a move's record is lost, an operator lifts the restriction by submitting `acc
 from __future__ import annotations
 
 from typing import Any
+from uuid import uuid4
 
 from psycopg.sql import Identifier, Literal
 
 from txstore.client import Cluster
 from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION
-from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Params, Statement, StatementContext
+from txstore.protocol.requests import (
+    DEFAULT_DATABASE,
+    DatabaseInfo,
+    Params,
+    Request,
+    Result,
+    Statement,
+    StatementContext,
+)
 from txstore.protocol.requests import DatabaseAccess as Access
 
-__all__ = ["Access", "access_change", "closed_creation", "find_database", "mover_statement", "read_access"]
+__all__ = ["Access", "access_change", "closed_creation", "find_database", "mover_statement", "submit"]
+
+TIMEOUT_S = 300.0  # for a request that may change the schema
+
+
+def submit(cluster: Cluster, statements: list[Statement], timeout: float = TIMEOUT_S) -> list[Result]:
+    """Runs the statements as one transaction. Its fresh key lets the client find out an outcome that it has missed."""
+    return cluster.submit(Request(statements, round(timeout * 1000), key=str(uuid4()))).results
 
 
 def mover_statement(database: str, sql: str, params: Params | tuple[Any, ...] = (), **context: Any) -> Statement:
@@ -55,9 +71,3 @@ def access_change(database: str, access: Access) -> Statement:
 def find_database(cluster: Cluster, database: str) -> DatabaseInfo | None:
     """Returns the database with its current `access` and `move`, or None if it does not exist. Raises a StoreError."""
     return next(iter(cluster.databases(database)), None)
-
-
-def read_access(cluster: Cluster, database: str) -> Access | None:
-    """Returns None if the database does not exist. Raises a StoreError."""
-    info = find_database(cluster, database)
-    return None if info is None else info.access

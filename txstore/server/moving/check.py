@@ -13,18 +13,19 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
+from monitoring.pages.charts import format_age, format_bytes
 from txstore.client import Cluster
 from txstore.errors import LockLost
 from txstore.protocol.namespaces import BUILT_IN
 from txstore.protocol.requests import DatabaseInfo, Statement
 from txstore.protocol.roles import NAME_BYTES
 from txstore.server.moving import record
-from txstore.server.moving.access import find_database
+from txstore.server.moving.access import find_database, submit
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.queries import QueryTrial
 from txstore.server.moving.roles import RolePlan, read_roles
-from txstore.server.moving.schema import Outcome, SchemaBuilder, read_database, submit
+from txstore.server.moving.schema import Outcome, SchemaBuilder, read_database
 from txstore.server.moving.source import catalog, obstacles
 from txstore.server.moving.source.address import Connection, Source, source_errors
 from txstore.server.moving.source.dump import DumpedObject, dump_schema
@@ -40,7 +41,9 @@ LINE_WIDTH = 118
 SCHEMA_OBJECTS_PER_S = 80
 COPIED_ENTRIES_PER_S = 50_000
 COPIED_BYTES_PER_S = 15_000_000
-DISK_BYTES_PER_SOURCE_BYTE = 1.5  # for one replica, with its log
+SHORTEST_COPY_S = 2.0
+DISK_BYTES_PER_SOURCE_BYTE = 1.5  # for one replica
+LOG_BYTES_PER_NODE = 256 << 20  # after a copy of 64 MiB, each node had about 200 MiB beside its replicas
 
 _INDEX_COUNTS = "SELECT indrelid, count(*) FROM pg_index WHERE NOT indisprimary GROUP BY 1"
 _ISOLATION = Finding(
@@ -60,7 +63,7 @@ _GENERAL_REMEDY = "Change or drop that at the source. docs/reference/unsupported
 
 @dataclass
 class Estimate:
-    """Says how large the source is, and what its copy takes. `disk_bytes` counts all replicas."""
+    """Says how large the source is, and what its copy takes. `disk_bytes` counts all nodes."""
 
     tables: int = 0
     rows: int = 0
@@ -82,11 +85,12 @@ class CheckReport:
     def lines(self) -> list[str]:
         """Returns the report for the terminal. It ends with the obstacles, so that these stay on the screen."""
         estimate = self.estimate
+        copy_ms = round(max(estimate.copy_s, SHORTEST_COPY_S) * 1000)
         expected = [
             f"The source has {estimate.tables:,} tables with about {estimate.rows:,} rows, in"
-            f" {_size(estimate.source_bytes)} with their indexes.",
-            f"The copy should take about {_duration(estimate.copy_s)}. All replicas together need about"
-            f" {_size(estimate.disk_bytes)} of disk space, and the nodes have {_size(estimate.free_bytes)} free.",
+            f" {format_bytes(estimate.source_bytes)} with their indexes.",
+            f"The copy should take about {format_age(copy_ms)}. The nodes together need about"
+            f" {format_bytes(estimate.disk_bytes)} of disk space, and have {format_bytes(estimate.free_bytes)} free.",
         ]
         lines = [line for fact in [*self.facts, *expected] for line in _wrapped(fact, "", "")]
         for title, findings in (("Differences", self.differences), ("Obstacles", self.obstacles)):
@@ -245,13 +249,15 @@ def _estimate_disks(cluster: Cluster, report: CheckReport) -> None:
     free: dict[str, int] = {}
     for node in cluster.status()["nodes"]:
         host = node["address"].rpartition(":")[0]
-        needed[host] += replica_bytes * replica_counts[node["node"]]
+        needed[host] += LOG_BYTES_PER_NODE + replica_bytes * replica_counts[node["node"]]
         if node["free_bytes"] is not None:  # the node is up
             free[host] = node["free_bytes"]
     report.estimate.disk_bytes = needed.total()
     report.estimate.free_bytes = sum(free.values())
     short = [
-        f"{host} needs {_size(needed[host])} and has {_size(free[host])}" for host in free if needed[host] > free[host]
+        f"{host} needs {format_bytes(needed[host])} and has {format_bytes(free[host])}"
+        for host in free
+        if needed[host] > free[host]
     ]
     if short:
         problem = f"The copy will probably not fit on the nodes' disks: {listed(short)}."
@@ -267,13 +273,3 @@ def _wrapped(text: str, first_indent: str, indent: str) -> list[str]:
         break_long_words=False,
         break_on_hyphens=False,
     )
-
-
-def _size(count: int) -> str:
-    return f"{count / 1e9:,.1f} GB" if count >= 1e9 else f"{count / 1e6:,.1f} MB"
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 120:
-        return f"{max(2, round(seconds))} seconds"
-    return f"{seconds / 60:.0f} minutes" if seconds < 7_200 else f"{seconds / 3_600:,.1f} hours"

@@ -73,7 +73,6 @@ class Copier:
     def complete(self, plan: Plan) -> None:
         """Copies the tables that are not complete yet."""
         while tables := self._remaining(plan):
-            schema_watch.check_schema(self._control, plan.fingerprints)
             self._progress.activity = "emptying the incomplete tables"
             for table in tables:
                 writing.empty_table(self._record.cluster, self._record.database, table, self._record.guard())

@@ -5,6 +5,8 @@ MoveError               the mover stops, or refuses a request; somebody has to a
 ├── SchemaChanged       one side no longer has the schema that was copied
 ├── SlotLost            the source no longer has the changes that the store lacks
 ├── Diverged            a change does not fit the rows of the side that should get it
+├── Blocked             another transaction at the source has kept a lock for too long
+├── PasswordMissing     the source asks for a password, and none was given
 └── FenceBlocked        the application's transactions have not ended in time; nothing was changed
 """
 
@@ -38,6 +40,14 @@ class SlotLost(MoveError):
 
 class Diverged(MoveError):
     """A row that should be changed is missing, or one that should be added conflicts with another."""
+
+
+class Blocked(MoveError):
+    """Other transactions at the source have kept their locks for too long, so a statement did not happen."""
+
+
+class PasswordMissing(MoveError):
+    """The source answers, and asks for a password that the mover does not have."""
 
 
 class FenceBlocked(MoveError):

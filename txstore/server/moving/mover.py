@@ -12,7 +12,8 @@ at the source, takes over the record, and runs the step of the stored phase agai
 - The source's fence is up before that transaction, and is lifted only in a phase in which the store is closed. Only the
   connection that holds the lock lifts it. So the application can never write to both sides.
 - A cutover or a return goes on only while a command is waiting for it. Otherwise the side that had the writes gets them
-  back, so a mover that is started hours later surprises nobody.
+  back, so a mover that is started hours later surprises nobody. Meanwhile the mover waits only briefly for a lock at
+  the source, and then looks at the order again in a new attempt.
 - A phase that an order asks for is saved in one transaction with a check of that order. So once a command has withdrawn
   its order, the phase that it reads tells what has become of it.
 """
@@ -29,6 +30,7 @@ from msgspec.structs import replace
 
 from txstore.errors import ExpectationFailed, StoreError
 from txstore.protocol.requests import Statement
+from txstore.server.backups import dump
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
 from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading, schema, way_back, writing
@@ -38,7 +40,7 @@ from txstore.server.moving.errors import FenceBlocked, MoveError, is_transient
 from txstore.server.moving.follower import Follower
 from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Plan, Progress, Record, State
 from txstore.server.moving.reporter import Reporter
-from txstore.server.moving.source import catalog, fence, publication, schema_watch, slots, snapshots
+from txstore.server.moving.source import catalog, fence, locks, publication, schema_watch, slots, snapshots
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.stream import ChangeStream
 from txstore.server.moving.status import MEANINGS
@@ -50,6 +52,11 @@ WAY_BACK_PAUSE_S = 0.25
 CLOSE_ENOUGH_S = 2.0  # writes are stopped only when catching up takes no longer, because the pause lasts about as long
 FENCE_TIMEOUT_S = 3.0
 SNAPSHOT_WAIT_S = 10  # the mover applies nothing while it waits for the snapshot of a verification
+OTHER_SOURCE = (
+    "the source's address leads to another database than the one that is being moved, so nothing was done there. Run "
+    "the command on the host where the move has begun. If the source is gone for good, end the move with "
+    "--without-source"
+)
 
 # An action can be ordered in these phases. Repeating one that has succeeded is no error.
 PHASES_FOR = {
@@ -149,6 +156,8 @@ class Mover:
             return True  # another mover has ended the move
         end_deserted_return(self.record)
         with closing(self.source.connect()) as control:
+            if catalog.database_id(control) != self._identity.source_id:
+                raise MoveError(OTHER_SOURCE)
             self.is_locked_out = not publication.try_lock(control)
             if self.is_locked_out:
                 self.reporter.is_active = False
@@ -396,11 +405,13 @@ class _Attempt:
         """Stops the source's writes, and gives the store all that it has. Returns False if the order is withdrawn."""
         record = self._record
         fence.raise_fence(self._control, self._name, FENCE_TIMEOUT_S)
-        if not self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER):
-            return False
-        schema_watch.check_schema(self._control, self._plan.fingerprints)
-        writing.set_sequences(self._cluster, self._database, catalog.read_sequences(self._control), record.guard())
-        way_back.begin(self._control, self._name, reading.now(self._cluster))
+        with locks.brief_waits(self._control):
+            if not self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER):
+                return False
+            schema_watch.check_schema(self._control, self._plan.fingerprints)
+            sequences = catalog.read_sequences(self._control)
+        writing.set_sequences(self._cluster, self._database, sequences, record.guard())
+        way_back.begin(self._control, self._name, dump.now(self._cluster))
         return True
 
     def _give_writes_back_to_source(self) -> None:
@@ -455,8 +466,9 @@ class _Attempt:
             self._enter(Phase.MOVED, reopening)
             return
         try:
-            self._update_source()
-            catalog.set_sequences(self._control, reading.read_sequences(self._cluster, self._database))
+            with locks.brief_waits(self._control):
+                self._update_source()
+                catalog.set_sequences(self._control, reading.read_sequences(self._cluster, self._database))
         except (MoveError, StoreError) as error:
             if not is_transient(error):
                 self._enter(Phase.MOVED, reopening)
@@ -520,7 +532,7 @@ class _Attempt:
         self._progress.activity = "catching up for the verification"
         if not self._follow_until(exported.lsn, Action.VERIFY):
             return None
-        return snapshot, reading.now(self._cluster)
+        return snapshot, dump.now(self._cluster)
 
     def _match_source_to_store(self, resources: ExitStack) -> tuple[Connection, int]:
         ts = self._update_source()

@@ -21,7 +21,6 @@ from txstore.server.moving.status import MEANINGS
 
 POLL_S = 0.2
 RENEW_S = 1.0
-ORDER_LIFETIME_S = 10.0  # the order of a killed command ends after this time
 LOCKED_OUT = (
     "another mover has the source's lock, but does not report on this move. This command waits until that one goes on "
     "or ends, so end it if it hangs"
@@ -69,24 +68,21 @@ def _kept_open(record: Record, order: Order) -> Iterator[None]:
     """Places the order, and withdraws it after the block. A thread renews it, because a stand-in is busy."""
     has_ended = threading.Event()
 
-    def renewed() -> Order:
-        return replace(order, expires_at=time.time() + ORDER_LIFETIME_S)
-
     def keep_renewing() -> None:
         while not has_ended.wait(RENEW_S):
             with suppress(StoreError):
-                record.amend(renewed())
+                record.renew(order)
 
     thread = threading.Thread(target=keep_renewing, daemon=True)
     thread.start()
     try:
-        record.post(renewed())  # the order may have been placed even if this fails
+        record.place(order)  # the order may have been placed even if this fails
         yield
     finally:
         has_ended.set()
         thread.join()
         with suppress(StoreError):  # then it expires
-            record.amend(replace(order, expires_at=0.0))
+            record.withdraw(order)
 
 
 class _Waiter:

@@ -19,8 +19,9 @@ from txstore.errors import StoreError
 from txstore.protocol import lexer
 from txstore.protocol.classifier import is_dml
 from txstore.protocol.requests import Request, Statement, StatementContext
+from txstore.server.moving.access import TIMEOUT_S
 from txstore.server.moving.findings import Finding
-from txstore.server.moving.schema import TIMEOUT_S, is_refusal
+from txstore.server.moving.schema import is_refusal
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.dump import DumpedObject
 

@@ -30,11 +30,6 @@ HOLD_TIMEOUT_S = 5.0
 Name = tuple[str, str]  # the schema and the name of a table or a sequence
 
 
-def now(cluster: Cluster) -> int:
-    """Returns a timestamp that is at or above that of every commit which has been acknowledged."""
-    return dump.now(cluster)
-
-
 def namespace(cluster: Cluster, database: str) -> str:
     """Returns the prefix of the database's names in the catalog. Raises MoveError if there is no such database."""
     for info in cluster.databases(database, TIMEOUT_S):

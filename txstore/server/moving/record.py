@@ -5,6 +5,8 @@ A record has *parts*, which are rows of their own, because different programs wr
 *Invariant*: a mover's transaction that changes rows or the state commits only while its token is in the record.
 Each mover writes a new token before it reads the state. So no write of an earlier mover, or of an earlier attempt, can
 take effect after that read.
+
+The stored times are those of the cluster's timestamps, because the hosts' own clocks may differ.
 """
 
 from __future__ import annotations
@@ -15,14 +17,19 @@ from typing import TypeVar
 from uuid import uuid4
 
 import msgspec
+from msgspec.structs import replace
 
 from txstore.client import Cluster
 from txstore.errors import UNDEFINED_TABLE, StoreError
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol import ids
+from txstore.protocol.requests import Statement
+from txstore.server.backups import dump
+from txstore.server.moving.access import submit
 from txstore.server.moving.changes import Table
 
 TIMEOUT_S = 30.0
 SILENT_AFTER_S = 6.0  # a mover reports every second
+ORDER_LIFETIME_S = 10.0  # the order of a killed command ends after this time
 
 # No backup has a table whose name begins like this one's. A restored record would not fit the source's slot.
 _CREATE = """CREATE TABLE IF NOT EXISTS txstore_system_host_moves
@@ -63,10 +70,14 @@ class Action(StrEnum):
 
 
 class Identity(msgspec.Struct):
-    """The part that never changes. `name` is that of all objects at the `source`, whose address has no password."""
+    """The part that never changes. `name` is that of all objects at the `source`, whose address has no password.
+
+    `source_id` tells the source from another database that the address leads to, as `localhost` does on another host.
+    """
 
     name: str
     source: str
+    source_id: str = ""
 
 
 class Token(msgspec.Struct):
@@ -95,7 +106,9 @@ class State(msgspec.Struct):
 
 
 class Progress(msgspec.Struct):
-    """The part that the mover reports every second, at `reported_at` (seconds since 1970, or 0 before the first).
+    """The part that the mover reports every second.
+
+    `reported_at` is a time on this host's clock, in seconds since 1970, or 0 before the first report.
 
     `problem` says why it is waiting, or why it `has_stopped`. `total_rows` is an estimate. `lag_s` is the age of the
     oldest commit that the following side may lack. The slot makes the source keep `slot_bytes` of its log, which has
@@ -122,10 +135,7 @@ class Progress(msgspec.Struct):
 
 
 class Order(msgspec.Struct):
-    """The part in which a command asks for an `action`. The command extends `expires_at` while it waits.
-
-    It sets that to 0 to withdraw the order.
-    """
+    """The part in which a command asks for an `action`. The command extends `expires_at` while it waits."""
 
     id: str = ""
     action: Action = Action.VERIFY
@@ -140,7 +150,7 @@ class Answer(msgspec.Struct):
     lines: list[str] = []
 
 
-Part = TypeVar("Part", Identity, Token, Plan, State, Progress, Order, Answer)
+Part = TypeVar("Part", bound=msgspec.Struct)
 
 
 class Summary(msgspec.Struct):
@@ -160,12 +170,25 @@ def summaries(cluster: Cluster, timeout: float = TIMEOUT_S) -> list[Summary]:
     return [
         Summary(
             database,
-            msgspec.json.decode(parts["Identity"], type=Identity),
-            msgspec.json.decode(parts["State"], type=State),
-            msgspec.json.decode(parts["Progress"], type=Progress),
+            _decoded(cluster, parts["Identity"], Identity, timeout),
+            _decoded(cluster, parts["State"], State, timeout),
+            _decoded(cluster, parts["Progress"], Progress, timeout),
         )
         for database, parts in sorted(by_database.items())
     ]
+
+
+def _cluster_time(cluster: Cluster, timeout: float = TIMEOUT_S) -> float:
+    """Returns the seconds since 1970 on the cluster's clock."""
+    return ids.time_at(dump.now(cluster, timeout)).timestamp()
+
+
+def _decoded(cluster: Cluster, value: str, kind: type[Part], timeout: float) -> Part:
+    part = msgspec.json.decode(value, type=kind)
+    if isinstance(part, Progress) and part.reported_at:
+        age_s = _cluster_time(cluster, timeout) - part.reported_at
+        part.reported_at = time.time() - age_s
+    return part
 
 
 def _query(cluster: Cluster, sql: str, params: list[str], timeout: float) -> list[list[str]]:
@@ -199,7 +222,7 @@ class Record:
     def read(self, kind: type[Part]) -> Part | None:
         """Returns None if the database has no move."""
         for (value,) in _query(self.cluster, _READ, [self.database, kind.__name__], TIMEOUT_S):
-            return msgspec.json.decode(value, type=kind)
+            return _decoded(self.cluster, value, kind, TIMEOUT_S)
         return None
 
     def take_over(self) -> None:
@@ -222,27 +245,36 @@ class Record:
 
     def order_guard(self, order: Order) -> Statement:
         """Returns a statement that fails once the order has expired, or was withdrawn or replaced."""
-        return Statement(_EXPECT_OPEN, [self.database, Order.__name__, order.id, time.time()], expect_rows=1)
+        now = _cluster_time(self.cluster)
+        return Statement(_EXPECT_OPEN, [self.database, Order.__name__, order.id, now], expect_rows=1)
 
     def saving(self, part: msgspec.Struct) -> Statement:
         return Statement(_UPDATE, self._params(part), expect_rows=1)
 
-    def save(self, part: Part) -> None:
+    def save(self, part: State | Answer) -> None:
         """Saves a part for the mover."""
         self._submit([self.guard(), self.saving(part)])
 
-    def post(self, part: Order | Progress) -> None:
-        """Saves one of the parts that need no token."""
-        self._submit([self.saving(part)])
+    def report(self, progress: Progress) -> None:
+        """Saves the progress. That needs no token, and neither do the orders."""
+        age_s = time.time() - progress.reported_at
+        self._submit([self.saving(replace(progress, reported_at=_cluster_time(self.cluster) - age_s))])
 
-    def amend(self, order: Order) -> None:
-        """Saves a new expiry of the order, unless another order has replaced it."""
-        self._submit([Statement(_AMEND, [*self._params(order), order.id])])
+    def place(self, order: Order) -> None:
+        """Replaces the present order with this one, which is open for ORDER_LIFETIME_S."""
+        self._submit([self.saving(self._renewed(order))])
+
+    def renew(self, order: Order) -> None:
+        """Begins the order's lifetime again, unless another order has replaced it."""
+        self._amend(self._renewed(order))
+
+    def withdraw(self, order: Order) -> None:
+        self._amend(replace(order, expires_at=0.0))
 
     def open_order(self) -> Order | None:
         """Returns the order for which a command is waiting, if there is one."""
         order = self.read(Order)
-        if order is None or order.expires_at < time.time():
+        if order is None or not order.expires_at or order.expires_at < _cluster_time(self.cluster):
             return None
         answer = self.read(Answer)
         return None if answer is None or answer.id == order.id else order
@@ -250,8 +282,14 @@ class Record:
     def delete(self) -> None:
         self._submit([self.guard(), Statement(_DELETE, [self.database])])
 
+    def _renewed(self, order: Order) -> Order:
+        return replace(order, expires_at=_cluster_time(self.cluster) + ORDER_LIFETIME_S)
+
+    def _amend(self, order: Order) -> None:
+        self._submit([Statement(_AMEND, [*self._params(order), order.id])])
+
     def _params(self, part: msgspec.Struct) -> list[str]:
         return [self.database, type(part).__name__, msgspec.json.encode(part).decode()]
 
     def _submit(self, statements: list[Statement]) -> None:
-        self.cluster.submit(Request(statements, round(TIMEOUT_S * 1000), key=str(uuid4())))
+        submit(self.cluster, statements, TIMEOUT_S)

@@ -76,7 +76,7 @@ class Reporter:
         self.progress.reported_at = time.time()
         self._show(self.progress)
         with suppress(StoreError):  # the mover meets the same fault, and reports it
-            self._record.post(self.progress)
+            self._record.report(self.progress)
             self.refresh_order()
 
     def _look_at_slot(self) -> None:

@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
-from uuid import uuid4
 
 from psycopg.sql import Identifier
 
@@ -19,15 +18,15 @@ from txstore.client import Cluster
 from txstore.errors import NotSupported, StoreError, TxnOutcome
 from txstore.protocol import lexer
 from txstore.protocol.database_commands import schemas_in
-from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Request, Statement
-from txstore.server.moving.access import Access, closed_creation, find_database, mover_statement
+from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Statement
+from txstore.server.moving.access import TIMEOUT_S, Access, closed_creation, find_database, mover_statement, submit
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.roles import RolePlan, accepted_settings, parse_settings, read_roles
 from txstore.server.moving.source.address import Connection, Source, source_errors
-from txstore.server.moving.source.dump import MOVE_PREFIX, DumpedObject, dump_schema
+from txstore.server.moving.source.catalog import NAME_PREFIX
+from txstore.server.moving.source.dump import DumpedObject, dump_schema
 
-TIMEOUT_S = 300.0
 BATCH_STATEMENTS = 100
 
 # A batch of these is one change. Others, such as functions, mean something only after the one before has been checked.
@@ -165,10 +164,6 @@ def drop_database(cluster: Cluster, database: str, guard: Statement | None = Non
     submit(cluster, [drop])
 
 
-def submit(cluster: Cluster, statements: list[Statement]) -> None:
-    cluster.submit(Request(statements, round(TIMEOUT_S * 1000), key=str(uuid4())))
-
-
 def is_refusal(error: StoreError) -> bool:
     """Returns whether the error is about the statements, and not about the state of the cluster."""
     is_final = not error.info.retryable and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN
@@ -252,7 +247,7 @@ class SchemaBuilder:
         for sql in obj.statements:
             words = lexer.words_of(sql)
             # The fence of another move is an obstacle of its own.
-            if _REPLICA_IDENTITY.match(words) or ("TRIGGER" in obj.kind and f" function {MOVE_PREFIX}" in words):
+            if _REPLICA_IDENTITY.match(words) or ("TRIGGER" in obj.kind and f" function {NAME_PREFIX}" in words):
                 continue
             if words.startswith("set session authorization "):
                 grantor = self._name_of(lexer.name(lexer.tokenize(sql)[-1].text)) or ""

@@ -27,18 +27,18 @@ from txstore.server.moving import reading
 from txstore.server.moving.changes import Table
 from txstore.server.moving.columns import Column, source_columns, store_columns
 from txstore.server.moving.errors import MoveError, SchemaChanged
+from txstore.server.moving.findings import listed
 from txstore.server.moving.reading import Name
 from txstore.server.moving.source.address import Connection, source_errors
+from txstore.server.moving.source.locks import fence_pass
 from txstore.server.moving.source.staging import Sign, Stage, image_of
 
 POSITION_TABLE = "position"
 NO_POSITION = 0  # the source's rows are unknown, so all are compared with the store's
 SAVE_EVERY_S = 5.0  # an idle way back stores its position this often, so that the next mover finds its history
-MAX_NAMED_TABLES = 10
 
 # The table needs a key in case the source has a publication of all tables, which would otherwise refuse to change it.
 _BEGIN = """
-SET LOCAL txstore.mover = {name};
 CREATE TABLE IF NOT EXISTS {position} (ts bigint PRIMARY KEY);
 DELETE FROM {position};
 INSERT INTO {position} VALUES ({ts})"""
@@ -49,7 +49,8 @@ def begin(conn: Connection, name: str, ts: int) -> None:
     new WayBack makes all rows of the source equal to the store's.
     """
     with source_errors(), conn.transaction():
-        conn.execute(SQL(_BEGIN).format(name=name, position=Identifier(name, POSITION_TABLE), ts=ts))
+        conn.execute(fence_pass(name))
+        conn.execute(SQL(_BEGIN).format(position=Identifier(name, POSITION_TABLE), ts=ts))
 
 
 class _Catalog(NamedTuple):
@@ -96,7 +97,7 @@ class WayBack:
             with source_errors():
                 while True:
                     with suppress(_PositionMoved):
-                        return self._catch_up(until_ts or reading.now(self._cluster))
+                        return self._catch_up(until_ts or dump.now(self._cluster))
                     self._catalog = None
         except BaseException:
             self._catalog = None  # the transaction may have committed
@@ -113,7 +114,7 @@ class WayBack:
                 return self._advance(self._catalog or self._read_catalog(position), until)
         with suppress(SnapshotTooOld):
             return self._advance(None, until)
-        return self._advance(None, reading.now(self._cluster))
+        return self._advance(None, dump.now(self._cluster))
 
     def _advance(self, old: _Catalog | None, until: int) -> int:
         """Brings the source from the time of `old` to `until`. Without `old`, it replaces the rows of all tables."""
@@ -209,7 +210,6 @@ def _images(page: VersionsPage, by_id: dict[int, tuple[Table, DefinitionVersion]
 
 
 def _schema_changed(finding: str, tables: Iterable[Name]) -> SchemaChanged:
-    names = sorted(".".join(name) for name in tables)
-    listed = one_line(", ".join(names[:MAX_NAMED_TABLES])) + (" and others" if len(names) > MAX_NAMED_TABLES else "")
+    names = one_line(listed(sorted(".".join(name) for name in tables)))
     advice = "Undo that schema change, or give up the way back with `txstore move finish`"
-    return SchemaChanged(f"{finding} {listed}, so the source gets no more changes. {advice}")
+    return SchemaChanged(f"{finding} {names}, so the source gets no more changes. {advice}")

@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import groupby
 from typing import NamedTuple, TypeVar
-from uuid import uuid4
 
 import msgspec
 from msgspec.structs import replace
@@ -28,13 +27,13 @@ from txstore.client import Cluster, Transaction
 from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES, AddedRows, KeptValues, RemovedRows, Texts
-from txstore.protocol.requests import Request, Result, Statement, Value
-from txstore.server.moving.access import mover_statement
+from txstore.protocol.requests import Result, Statement, Value
+from txstore.server.moving.access import mover_statement, submit
 from txstore.server.moving.changes import Change, Row, SequenceValue, Table, Truncate
 from txstore.server.moving.errors import Diverged, MoveError, is_transient
 
-TIMEOUT_MS = 120_000
-REFRESH_TIMEOUT_MS = 6 * 3_600_000  # no transaction may take longer
+TIMEOUT_S = 120.0
+REFRESH_TIMEOUT_S = 6 * 3_600.0  # no transaction may take longer
 BATCH_CHANGES = 1_000  # a shard looks up this many keys at once, and a request may have this many statements
 BATCHES_IN_FLIGHT = 3  # of one table; a worker converts one while the shards write another and commit a third
 CLEARED_ROWS = 4_000  # by one statement
@@ -196,7 +195,7 @@ def empty_table(cluster: Cluster, database: str, table: Table, guard: Statement)
     _clear(lambda statements: _commit(cluster, guard, statements), database, [table])
 
 
-def _clear(submit: Callable[[list[Statement]], list[Result]], database: str, tables: list[Table]) -> None:
+def _clear(run: Callable[[list[Statement]], list[Result]], database: str, tables: list[Table]) -> None:
     """Deletes all rows of the tables, page by page.
 
     A TRUNCATE would fire triggers, and would refuse a table without those that refer to it.
@@ -204,7 +203,7 @@ def _clear(submit: Callable[[list[Statement]], list[Result]], database: str, tab
     for start in range(0, len(tables), MAX_CLEARED_TABLES):
         names = [_name_in_catalog(table) for table in tables[start : start + MAX_CLEARED_TABLES]]
         while names:
-            results = submit([_statement(database, CLEAR_ROWS + name, [CLEARED_ROWS]) for name in names])
+            results = run([_statement(database, CLEAR_ROWS + name, [CLEARED_ROWS]) for name in names])
             names = [name for name, result in zip(names, results, strict=True) if result.row_count]
 
 
@@ -227,7 +226,7 @@ def refresh_views(cluster: Cluster, database: str, views: list[str]) -> None:
     for view in views:
         refresh = mover_statement(database, f"REFRESH MATERIALIZED VIEW {view}")
         try:
-            cluster.submit(Request([refresh], REFRESH_TIMEOUT_MS, key=str(uuid4())))
+            submit(cluster, [refresh], REFRESH_TIMEOUT_S)
         except StoreError as error:
             if is_transient(error):
                 raise
@@ -252,7 +251,7 @@ def _name_in_catalog(relation: Table | SequenceValue) -> str:
 
 def _commit(cluster: Cluster, guard: Statement, statements: list[Statement]) -> list[Result]:
     """Runs the statements in one transaction with the guard, and returns their results."""
-    return cluster.submit(Request([guard, *statements], TIMEOUT_MS, key=str(uuid4()))).results[1:]
+    return submit(cluster, [guard, *statements], TIMEOUT_S)[1:]
 
 
 def _batches(items: Iterable[T], size_of: Callable[[T], int], max_count: int) -> Iterator[list[T]]:

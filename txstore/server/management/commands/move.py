@@ -24,18 +24,18 @@ from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
 from txstore.server.backups.terminal import one_line
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.management import bulk
+from txstore.server.management.questions import UNCHANGED, confirm
 from txstore.server.models import Via
 from txstore.server.moving import check, orders, status
-from txstore.server.moving.errors import MoveError
+from txstore.server.moving.errors import MoveError, PasswordMissing
+from txstore.server.moving.findings import listed
 from txstore.server.moving.mover import Mover, Terminal, refusal
 from txstore.server.moving.record import Action, Answer, Identity, Phase, Progress, Record, State, Summary, summaries
 from txstore.server.moving.source import catalog, publication
 from txstore.server.moving.source.address import Source
 from txstore.server.operations import audit
 
-UNCHANGED = "Nothing was changed."
 LOG_EVERY_S = 10.0  # without a terminal, the progress is printed this often
-MAX_LISTED_TABLES = 20
 SOURCE_HELP = "such as postgresql://USER@HOST/DATABASE; give the password in PGPASSWORD or ~/.pgpass"
 
 HELP_TEXTS = {
@@ -136,13 +136,13 @@ class Command(BaseCommand):
                 self._print([str(obstacle) for obstacle in obstacles])
                 raise MoveError(f"the move cannot start. {UNCHANGED} `{MANAGE} move check` lists all obstacles")
             tables = [one_line(str(table)) for table in catalog.tables_without_identity(connection)]
-        identity = Identity(publication.new_name(), source.address)
+            identity = Identity(publication.new_name(), source.address, catalog.database_id(connection))
         lines = [f"This adds a publication, a replication slot and a schema named {identity.name} to the source."]
         if tables:
-            listed = ", ".join(tables[:MAX_LISTED_TABLES]) + (", …" if len(tables) > MAX_LISTED_TABLES else "")
-            lines.append(f"It sets REPLICA IDENTITY FULL there until the move ends, for: {listed}.")
+            lines.append(f"It sets REPLICA IDENTITY FULL there until the move ends, for: {listed(tables)}.")
         lines.append(f"It creates the database {record.database} and the missing roles in the store. Start?")
-        _confirm("\n".join(lines), yes)
+        if not yes:
+            confirm("\n".join(lines))
         what = f"move start {shlex.quote(source.address)} --database {record.database}"
         audit.logged(what, getpass.getuser(), Via.COMMAND, lambda: record.create(identity), lambda _: "has begun")
         return identity
@@ -164,8 +164,9 @@ class Command(BaseCommand):
             if not answer.is_success:
                 raise SystemExit(1)
             return
-        _confirm(QUESTIONS[action].format(database=move.database), yes)
-        if without_source and _is_reachable(Source(move.identity.source)):
+        if not yes:
+            confirm(QUESTIONS[action].format(database=move.database))
+        if without_source and _is_reachable(move.identity):
             raise MoveError(f"the source answers, so run the command without --without-source. {UNCHANGED}")
 
         def act() -> list[str]:
@@ -248,13 +249,15 @@ def _database_of(source: Source) -> str:
         return connection.info.dbname
 
 
-def _is_reachable(source: Source) -> bool:
+def _is_reachable(identity: Identity) -> bool:
     """A refused log-in counts as gone, because the database or the role may have been dropped."""
     try:
-        source.connect().close()
+        with closing(Source(identity.source).connect()) as connection:
+            return catalog.database_id(connection) == identity.source_id
+    except PasswordMissing:
+        raise  # the source may well be there
     except MoveError:
         return False
-    return True
 
 
 def _chosen(cluster: Cluster, database: str) -> Summary:
@@ -264,13 +267,6 @@ def _chosen(cluster: Cluster, database: str) -> Summary:
     if len(moves) > 1:
         raise MoveError(f"name one of these with --database: {', '.join(move.database for move in moves)}")
     return moves[0]
-
-
-def _confirm(question: str, yes: bool) -> None:
-    with suppress(EOFError):
-        if yes or input(f"{question} [y/N] ").strip().lower() in ("y", "yes"):
-            return
-    raise CommandError(f"That was not confirmed. {UNCHANGED} With --yes, the command does not ask.")
 
 
 def _leftovers(name: str) -> str:

@@ -3,7 +3,7 @@
 import getpass
 from argparse import ArgumentTypeError
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
@@ -12,11 +12,11 @@ from txstore.errors import StoreError, TxnOutcome
 from txstore.server import store
 from txstore.server.backups.terminal import one_line
 from txstore.server.management import bulk
+from txstore.server.management.questions import UNCHANGED, confirm
 from txstore.server.models import Via
 from txstore.server.undo.report import Report
 from txstore.server.undo.reversal import DEFAULT_LIMIT, Undo, configured_archive, open_undo, parse_transaction
 
-UNCHANGED = "Nothing was changed."
 REPEAT = "Run the command again: it says whether the undo has happened, and never applies it twice."
 
 
@@ -72,10 +72,7 @@ class Command(BaseCommand):
             advice = "Resolve them, or leave them as they are with --skip-conflicts."
             raise CommandError(f"{preview.conflicts:,} rows conflict with later changes. {UNCHANGED} {advice}")
         skipped = f", and skip {preview.conflicts:,} for good" if preview.conflicts else ""
-        with suppress(EOFError):
-            if input(f"Undo {preview.undoable:,} rows{skipped}? [y/N] ").strip().lower() in ("y", "yes"):
-                return
-        raise CommandError(f"That was not confirmed. {UNCHANGED} With --yes, the command does not ask.")
+        confirm(f"Undo {preview.undoable:,} rows{skipped}?")
 
     def _apply(self, undo: Undo, skip_conflicts: bool) -> None:
         """Applies the undo. It prints the changes unless the preview has shown the same."""

@@ -13,7 +13,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.sql import SQL, Literal
 
-from txstore.server.moving.errors import MoveError, SourceUnavailable
+from txstore.server.moving.errors import Blocked, MoveError, PasswordMissing, SourceUnavailable
 
 Connection = psycopg.Connection[tuple[Any, ...]]
 
@@ -61,7 +61,6 @@ _APPLY_SETTINGS = """SELECT pg_catalog.set_config(name, value, false)
     WHERE pg_catalog.current_setting(name, true) IS NOT NULL"""
 _REFUSALS = (
     "authentication failed",
-    "no password supplied",
     "does not exist",
     "pg_hba.conf",
     "permission denied",
@@ -107,6 +106,8 @@ class Source:
         except psycopg.Error as error:
             # libpq gives no sqlstate for a failed connection.
             reason = " ".join(str(error).split())
+            if "no password supplied" in reason:
+                raise PasswordMissing("the source asks for a password: give it in PGPASSWORD or ~/.pgpass") from None
             if any(refusal in reason for refusal in _REFUSALS):
                 advice = "correct the address, or give the password in PGPASSWORD or ~/.pgpass"
                 if is_replication:
@@ -122,14 +123,15 @@ class Source:
 
 
 def move_error(error: psycopg.Error) -> MoveError:
-    """Returns SourceUnavailable if another attempt may succeed, and a plain MoveError otherwise."""
+    """Returns SourceUnavailable if another attempt may succeed, Blocked for a lock's timeout, or else MoveError."""
     reason = error.diag.message_primary or " ".join(str(error).split())
     sqlstate = error.sqlstate or "08006"
     # These classes are those of connections, of rolled back transactions, of resources and of shutdowns.
     if isinstance(error, psycopg.OperationalError) and sqlstate[:2] in ("08", "40", "53", "57"):
         state = "does not answer" if sqlstate[:2] in ("08", "57") else "cannot do the work at present"
         return SourceUnavailable(f"the source {state} ({reason})")
-    return MoveError(f"the source reports: {reason}")
+    kind = Blocked if isinstance(error, psycopg.errors.LockNotAvailable) else MoveError
+    return kind(f"the source reports: {reason}")
 
 
 @contextmanager

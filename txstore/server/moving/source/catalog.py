@@ -11,7 +11,8 @@ from txstore.server.moving.changes import SequenceValue, Table
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Connection, source_errors
 
-NAME_PATTERN = "^txstore_move_[0-9a-f]{8}$"  # matches the names of the objects that any move makes at the source
+NAME_PREFIX = "txstore_move_"
+NAME_PATTERN = f"^{NAME_PREFIX}{'[0-9a-f]' * 8}$"  # matches the names of the objects that any move makes at the source
 USER_SCHEMAS = f"""SELECT oid, nspname, nspowner, nspacl FROM pg_namespace
     WHERE nspname !~ '^pg_' AND nspname <> 'information_schema' AND nspname !~ '{NAME_PATTERN}'"""
 # CREATE EXTENSION makes the members of an extension, so a move leaves them out.
@@ -42,6 +43,8 @@ LEFT JOIN LATERAL (
     ORDER BY indisreplident DESC, indisprimary DESC, indexrelid LIMIT 1
 ) key ON true
 WHERE relkind = 'r' ORDER BY nspname, relname"""
+_DATABASE_ID = """SELECT system_identifier || '/' || oid FROM pg_control_system(), pg_database
+    WHERE datname = current_database()"""
 _SIZES = f"""SELECT oid, greatest(reltuples::bigint, pg_stat_get_live_tuples(oid)),
                     coalesce(pg_table_size(oid), 0), coalesce(pg_indexes_size(oid), 0)
              FROM ({USER_RELATIONS}) relation WHERE relkind = 'r'"""
@@ -71,6 +74,13 @@ class TableSize(NamedTuple):
     rows: int
     table_bytes: int
     index_bytes: int
+
+
+@source_errors()
+def database_id(conn: Connection) -> str:
+    """Returns a text that tells this database from all others, except its standbys and copies of its files."""
+    ((text,),) = conn.execute(_DATABASE_ID)
+    return str(text)
 
 
 def list_tables(conn: Connection) -> list[Table]:

@@ -22,13 +22,14 @@ from nodes.postgres.server.installation import installation
 from txstore.protocol.lexer import split_statements
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Source
+from txstore.server.moving.source.catalog import NAME_PATTERN
 
-MOVE_PREFIX = "txstore_move_"  # begins the names of all that a move creates at the source
 LOCK_WAIT_MS = 60_000
 
 _OPTIONS = (
     "--format=custom", "--compress=0", "--schema-only", "--no-password", "--encoding=UTF8", "--no-publications",
-    "--no-subscriptions", f"--exclude-schema={MOVE_PREFIX}*", f"--lock-wait-timeout={LOCK_WAIT_MS}",
+    "--no-subscriptions", f"--lock-wait-timeout={LOCK_WAIT_MS}",
+    f"--exclude-schema={NAME_PATTERN.strip('^$')}",  # pg_dump's patterns always match the whole name
 )  # fmt: skip
 _RESTORE_OPTIONS = ("--verbose", "--file=-", "--no-tablespaces", "--no-table-access-method")
 _HEADER = re.compile(

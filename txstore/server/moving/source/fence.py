@@ -17,10 +17,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from txstore.server.moving.errors import FenceBlocked
+from txstore.server.moving.errors import Blocked, FenceBlocked
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.catalog import USER_RELATIONS
-from txstore.server.moving.source.locks import Blocked, change_schema
+from txstore.server.moving.source.locks import change_schema
 
 # This exceeds the usual deadlock_timeout, after which PostgreSQL lets a queued writer pass that an earlier one needs.
 _LONGEST_WAIT_S = 2.0

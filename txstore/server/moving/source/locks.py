@@ -7,11 +7,13 @@ up, and tries again.
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
+import psycopg
 from psycopg.errors import DeadlockDetected, LockNotAvailable
 
-from txstore.server.moving.errors import MoveError
+from txstore.server.moving.errors import Blocked, SourceUnavailable
 from txstore.server.moving.source.address import Connection, source_errors
 
 _FIRST_WAIT_S = 0.05
@@ -28,8 +30,23 @@ LEFT JOIN pg_stat_activity USING (pid)
 ORDER BY xact_start NULLS FIRST LIMIT 5"""
 
 
-class Blocked(MoveError):
-    """Other transactions have kept their locks for too long, so a change of the source's schema did not happen."""
+def fence_pass(name: str) -> str:
+    """Returns the statement after which a transaction passes the fence of the move `name`."""
+    return f"SET LOCAL txstore.mover = '{name}'"
+
+
+@contextmanager
+def brief_waits(conn: Connection) -> Iterator[None]:
+    """Raises SourceUnavailable once a statement of the block has waited about two seconds for a lock."""
+    with source_errors():
+        conn.execute(f"SET lock_timeout = {round(_AUTOVACUUM_WAIT_S * 1000)}")
+    try:
+        yield
+    except Blocked as error:
+        raise SourceUnavailable("a session at the source has locked a table or a sequence") from error
+    finally:
+        with suppress(psycopg.Error):  # the connection is lost, which its next user notices
+            conn.execute("SET lock_timeout = 0")
 
 
 @source_errors()
@@ -42,7 +59,7 @@ def change_schema(
     `timeout_s`.
     """
     deadline = time.monotonic() + timeout_s
-    steps = [f"SET LOCAL txstore.mover = '{name}'"]
+    steps = [fence_pass(name)]
     if relations:
         # This lock ends an autovacuum, and no read or write queues behind it.
         steps.append(_lock_timeout(_AUTOVACUUM_WAIT_S))

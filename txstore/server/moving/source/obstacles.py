@@ -16,7 +16,7 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.server.moving.changes import Table
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.dump import MOVE_PREFIX
+from txstore.server.moving.source.catalog import NAME_PATTERN, USER_RELATIONS, USER_SCHEMAS
 
 OLDEST_VERSION = 13
 NEWEST_VERSION = 18  # pg_dump reads no server that is newer than itself
@@ -26,18 +26,13 @@ MAX_SEQUENCES = 1_400
 SCAN_TIMEOUT_MS = 120_000  # for one table
 SMALL_VALUE_BYTES = 2_000  # PostgreSQL compresses at most 255-fold, so the text of such a value is far from the limit
 
-_IS_USERS_SCHEMA = f"nspname !~ '^(pg_|information_schema$|{MOVE_PREFIX})'"
-# The queries below can use these two lists. They leave out the members of extensions.
+# The queries below can use these lists. They leave out the members of extensions.
 _WITH_OBJECTS = f"""
-WITH relations AS (
-    SELECT pg_class.*, format('%I.%I', nspname, relname) AS name
-    FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE {_IS_USERS_SCHEMA}
-        AND pg_class.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
-), routines AS (
-    SELECT pg_proc.*, format('%I.%I', nspname, proname) AS name
-    FROM pg_proc JOIN pg_namespace ON pg_namespace.oid = pronamespace WHERE {_IS_USERS_SCHEMA}
-        AND pg_proc.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND deptype = 'e')
-)"""
+WITH schemas AS ({USER_SCHEMAS}),
+relations AS (SELECT *, sql_name AS name FROM ({USER_RELATIONS}) relation),
+routines AS (
+    SELECT pg_proc.*, format('%I.%I', nspname, proname) AS name FROM pg_proc JOIN schemas ON schemas.oid = pronamespace
+    WHERE pg_proc.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_proc'::regclass AND deptype = 'e'))"""
 
 
 class _Rule(NamedTuple):
@@ -149,10 +144,10 @@ _OBSTACLES = [
         "Copy them into a column of the type bytea with lo_get, and delete them with lo_unlink.",
     ),
     _Rule(
-        f"""SELECT nspname FROM pg_namespace WHERE starts_with(nspname, '{MOVE_PREFIX}')
-        UNION SELECT pubname FROM pg_publication WHERE starts_with(pubname, '{MOVE_PREFIX}')
+        f"""SELECT nspname FROM pg_namespace WHERE nspname ~ '{NAME_PATTERN}'
+        UNION SELECT pubname FROM pg_publication WHERE pubname ~ '{NAME_PATTERN}'
         UNION SELECT slot_name FROM pg_replication_slots
-            WHERE starts_with(slot_name, '{MOVE_PREFIX}') AND database = current_database()""",
+            WHERE slot_name ~ '{NAME_PATTERN}' AND database = current_database()""",
         "The source has the schema, the publication or the slot of another move: {names}.",
         "If `txstore move status` shows that move, resume or abandon it. Otherwise use pg_drop_replication_slot, DROP"
         " PUBLICATION and DROP SCHEMA … CASCADE. After a finished move, that lets the source take writes again.",
@@ -215,16 +210,18 @@ _DIFFERENCES = [
         "Compare them with docs/reference/unsupported.md.",
     ),
     _Rule(
-        """SELECT DISTINCT format('%I of %s', conname, conrelid::regclass) FROM pg_constraint
-        JOIN pg_depend ON classid = 'pg_constraint'::regclass AND objid = pg_constraint.oid
-        JOIN routines ON refclassid = 'pg_proc'::regclass AND refobjid = routines.oid
-        WHERE contype = 'c' AND conrelid <> 0 AND provolatile <> 'i'""",
-        "These CHECKs call functions that may read other rows. The way back writes rows in another order than the"
-        " application, and stops if the source then refuses one: {names}.",
-        "If a function does read rows, replace its CHECK with a trigger before the move.",
+        # pg_depend lacks the built-in functions, so this reads the CHECK's own tree.
+        r"""SELECT format('%I of %s', conname, coalesce(nullif(conrelid, 0)::regclass::text, contypid::regtype::text))
+        FROM pg_constraint JOIN schemas ON schemas.oid = connamespace
+        WHERE contype = 'c' AND (conbin::text ~ 'SQLVALUEFUNCTION|COERCEVIAIO' OR EXISTS (
+            SELECT FROM regexp_matches(conbin::text, ':(?:op)?funcid (\d+)', 'g') AS call (ids)
+            JOIN pg_proc ON pg_proc.oid = ids[1]::oid WHERE provolatile <> 'i'))""",
+        "These CHECKs may depend on the time, on the session or on other rows. The way back writes rows later than the"
+        " application and in another order, and stops if the source then refuses one: {names}.",
+        "If a row that has passed a CHECK can fail it later, replace that CHECK with a trigger before the move.",
     ),
     _Rule(
-        """SELECT 'publication ' || pubname FROM pg_publication WHERE NOT starts_with(pubname, 'txstore_move_')
+        f"""SELECT 'publication ' || pubname FROM pg_publication WHERE pubname !~ '{NAME_PATTERN}'
         UNION SELECT 'subscription ' || subname FROM pg_subscription JOIN pg_database ON pg_database.oid = subdbid
             WHERE datname = current_database()""",
         "Logical replication is not moved: {names}.",

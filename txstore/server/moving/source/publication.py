@@ -12,7 +12,7 @@ from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.source import fence
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.catalog import USER_RELATIONS, list_tables, tables_without_identity
+from txstore.server.moving.source.catalog import NAME_PREFIX, USER_RELATIONS, list_tables, tables_without_identity
 from txstore.server.moving.source.locks import change_schema
 from txstore.server.moving.source.slots import drop_slot
 
@@ -45,7 +45,7 @@ _HELPER_TABLES = "SELECT format('%%I.%%I', schemaname, tablename) FROM pg_tables
 
 def new_name() -> str:
     """Returns a name for a move's slot, publication and schema. It needs no quotes."""
-    return f"txstore_move_{secrets.token_hex(4)}"
+    return f"{NAME_PREFIX}{secrets.token_hex(4)}"
 
 
 @source_errors()

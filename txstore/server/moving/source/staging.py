@@ -20,12 +20,12 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import Diverged, SchemaChanged
 from txstore.server.moving.source.address import Connection
+from txstore.server.moving.source.locks import fence_pass
 
 # The functions of CHECKs, indexes and generated columns may rely on the database's usual search path. Users may be able
 # to create objects there, so the statements below use only qualified functions, and operators that match exactly.
 _BEGIN = """
 SET LOCAL session_replication_role = replica;
-SET LOCAL txstore.mover = {name};
 SET LOCAL jit = off;
 SET LOCAL work_mem = '32MB';
 SELECT set_config('search_path', concat_ws(', ', 'pg_catalog', nullif(reset_val, ''), 'pg_temp'), true)
@@ -89,7 +89,7 @@ class Stage:
         self._conn = conn
         self._name = name
         self._signs: dict[Table, set[Sign]] = {}
-        conn.execute(SQL(_BEGIN).format(name=name))
+        conn.execute(f"{fence_pass(name)}; {_BEGIN}")
 
     @property
     def tables(self) -> list[Table]:
