@@ -17,7 +17,6 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from tests.e2e.moving.rehearsal.testbed import Command, Connection
-from tests.support.clocks import faketime_environment, set_clock
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.postgres import server
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
@@ -257,6 +256,10 @@ def test_all_orders_work_without_a_mover(move: Move) -> None:
     assert move.at_source(TRACES) == []
     assert move.writable_sides() == {"source"}
 
+    move.cut_off_source()  # nothing is left to do there
+    move.run("abandon", "--yes")
+    assert find_database(move.operator, move.database) is None
+
 
 @pytest.mark.long
 def test_an_order_in_the_wrong_phase_or_without_confirmation_changes_nothing(move: Move) -> None:
@@ -408,8 +411,10 @@ def test_back_succeeds_even_if_the_removal_after_it_fails(move: Move) -> None:
 @pytest.mark.parametrize("hours", [-1, 1])
 def test_a_command_and_the_mover_may_have_different_clocks(move: Move, tmp_path: Path, hours: int) -> None:
     mover = move.follow()
-    set_clock(tmp_path / "clock", hours)
-    move.variables = faketime_environment(tmp_path / "clock")
+    # Under libfaketime, `time.sleep` fails.
+    wrong_clock = f"import time; true_time = time.time; time.time = lambda: true_time() + {hours * 3_600}"
+    (tmp_path / "sitecustomize.py").write_text(wrong_clock)
+    move.variables = {"PYTHONPATH": str(tmp_path)}
     assert "Mover: runs on" in move.run("status")
     assert "another mover" not in move.run("cutover", "--yes")
 

@@ -154,6 +154,12 @@ def test_only_the_environment_has_the_password():
     assert source.environment()["PGPASSWORD"] == "hunter@2"
 
 
+def test_the_stored_address_does_not_depend_on_the_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert Source("sslrootcert=root.crt").address == make_conninfo(sslrootcert=str(tmp_path / "root.crt"))
+    assert Source("sslrootcert=system").address == "sslrootcert=system"
+
+
 def test_a_refused_log_in_is_not_retried(db, monkeypatch):
     wrong = Source(make_conninfo(db.source.address, password=PASSWORD + "x"))
     attempts = {

@@ -166,11 +166,15 @@ class Command(BaseCommand):
             return
         if not yes:
             confirm(QUESTIONS[action].format(database=move.database))
-        if without_source and _is_reachable(move.identity):
+        is_source_clean = move.state.phase == Phase.RETURNED  # its role for the mover may be gone too
+        if without_source and not is_source_clean and _is_reachable(move.identity):
             raise MoveError(f"the source answers, so run the command without --without-source. {UNCHANGED}")
 
         def act() -> list[str]:
             try:
+                if is_source_clean and action == Action.ABANDON:
+                    orders.end_without_source(record, action)
+                    return _afterwards(record, move, action)
                 if without_source:
                     orders.end_without_source(record, action)
                     return [f"The move has ended. {_leftovers(move.identity.name)}"]

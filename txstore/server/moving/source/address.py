@@ -18,6 +18,7 @@ from txstore.server.moving.errors import Blocked, MoveError, PasswordMissing, So
 Connection = psycopg.Connection[tuple[Any, ...]]
 
 _SECRETS = ("password", "sslpassword", "oauth_client_secret", "scram_client_key", "scram_server_key")
+_FILES = ("sslrootcert", "sslcert", "sslkey", "sslcrl", "sslcrldir", "passfile")
 # These notice a dead peer within about half a minute.
 _DEFAULTS = {
     "connect_timeout": "10",
@@ -85,6 +86,10 @@ class Source:
         except psycopg.Error:
             # libpq's message quotes the text, which may have the password.
             raise MoveError("the source's address is malformed: give it as postgresql://USER@HOST/DATABASE") from None
+        for key in _FILES:
+            # Later commands get the stored address, and may run in another directory.
+            if (path := self._keywords.get(key)) and path != "system":
+                self._keywords[key] = os.path.abspath(path)
         public = {key: value for key, value in self._keywords.items() if key not in _SECRETS}
         self.address = make_conninfo("", **public)
 
@@ -108,6 +113,9 @@ class Source:
             reason = " ".join(str(error).split())
             if "no password supplied" in reason:
                 raise PasswordMissing("the source asks for a password: give it in PGPASSWORD or ~/.pgpass") from None
+            if "certificate" in reason:
+                advice = "correct the address or the certificates, which each host needs at the same path"
+                raise MoveError(f"there is no secure connection to the source ({reason}): {advice}") from None
             if any(refusal in reason for refusal in _REFUSALS):
                 advice = "correct the address, or give the password in PGPASSWORD or ~/.pgpass"
                 if is_replication:
