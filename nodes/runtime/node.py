@@ -16,6 +16,7 @@ import logging
 import os
 import secrets
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -540,6 +541,8 @@ def serve(config: Config) -> int:
         with ExitStack() as cleanup, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
 
             async def run() -> int:
+                # The gateway's own tasks drive the async generators, so asyncio would fail to close one that waits.
+                sys.set_asyncgen_hooks(firstiter=None, finalizer=None)
                 node = Node(config, fork_server)
                 cleanup.callback(node.close)
                 return await node.run()
