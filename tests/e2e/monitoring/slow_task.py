@@ -9,7 +9,7 @@ from celery.signals import worker_ready
 
 @shared_task(name="tests.never_ends")
 def never_ends() -> None:
-    print("the task has begun", flush=True)
+    print("the obstacle is in place", flush=True)
     threading.Event().wait()
 
 

@@ -1,5 +1,6 @@
 """Makes the worker wait for the migrations, survive the loss of Redis with unacknowledged tasks, and stop in time."""
 
+import faulthandler
 import logging
 import os
 import threading
@@ -14,11 +15,13 @@ from txstore.server.launcher import supervisor
 from txstore.server.launcher.database import wait_until_migrated
 from txstore.server.state import follower
 
-STOP_S = supervisor.STOP_S - 1  # the worker must end before `up` kills it; Docker waits longer
+STOP_S = supervisor.STOP_S - 1  # the worker must end before `up` kills it
+HUNG_AFTER_S = 10.0  # without a running task, Celery has this long to return its messages; Docker waits 15 s
 POLL_S = 0.1
 HEARTBEAT_S = 2.0
 
 logger = logging.getLogger(__name__)
+_is_stopping = threading.Event()
 
 
 @worker_init.connect
@@ -28,22 +31,32 @@ def wait_for_database(**_: Any) -> None:
     follower.start()
 
 
-@worker_shutting_down.connect
+@worker_init.connect
 def limit_shutdown(**_: Any) -> None:
-    """Ends the worker STOP_S after it was told to stop, even if tasks are still running.
+    """Ends the worker soon after it was told to stop, even if tasks are still running, or Celery hangs.
 
-    Celery waits for every running task, but a self-check or a name lookup can take minutes.
+    Celery waits for every running task, but a self-check or a name lookup can take minutes. The thread starts now,
+    because starting one in a signal's handler can deadlock.
     """
-    threading.Thread(target=_abandon_slow_tasks, daemon=True).start()
+    threading.Thread(target=_end_slow_shutdown, daemon=True).start()
 
 
-def _abandon_slow_tasks() -> None:
+@worker_shutting_down.connect
+def note_shutdown(**_: Any) -> None:
+    _is_stopping.set()
+
+
+def _end_slow_shutdown() -> None:
     """Ends the process, because Python cannot stop a thread. To a task, that is a crash, which it must survive."""
+    _is_stopping.wait()
+    hung_at = time.monotonic() + HUNG_AFTER_S
     time.sleep(STOP_S)
     # While no task runs, Celery is left to finish its shutdown, which ends this thread too.
-    while not (names := _running_tasks()):
+    while not (names := _running_tasks()) and time.monotonic() < hung_at:
         time.sleep(POLL_S)
-    logger.warning("the worker stops without waiting for the end of %s", ", ".join(names))
+    logger.warning("the worker stops without waiting for the end of %s", ", ".join(names) or "Celery's shutdown")
+    if not names:
+        faulthandler.dump_traceback()
     os._exit(0)
 
 
