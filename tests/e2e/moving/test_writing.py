@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from contextlib import contextmanager
 from uuid import uuid4
 
 import psycopg
 import pytest
 
+from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed
@@ -117,6 +119,19 @@ def as_change(table: Table, old: dict | None, new: dict | None) -> Change | Trun
 
 @pytest.fixture
 def copy(local_cluster, postgres) -> Iterator[Copy]:
+    with copy_in(local_cluster, postgres) as made:
+        yield made
+
+
+@pytest.fixture
+def copy_on_one_node(tmp_path, postgres) -> Iterator[Copy]:
+    """Shards on other nodes may abort a commit whose huge rows keep its gateway busy for 300 ms (decision 005)."""
+    with running_cluster(tmp_path, nodes=1, shards=2, replicas=1) as node, copy_in(node, postgres) as made:
+        yield made
+
+
+@contextmanager
+def copy_in(local_cluster: LocalCluster, postgres: str) -> Iterator[Copy]:
     name = f"written_{uuid4().hex[:8]}"
     with psycopg.connect(postgres, autocommit=True) as server:
         server.execute(f"CREATE DATABASE {name}")
@@ -443,7 +458,8 @@ def test_many_rows_are_loaded_changed_and_removed(copy, count):
 
 
 @pytest.mark.long
-def test_small_changes_of_large_rows_are_split_until_they_fit(copy):
+def test_small_changes_of_large_rows_are_split_until_they_fit(copy_on_one_node):
+    copy = copy_on_one_node
     copy.define("CREATE TABLE t (k int PRIMARY KEY, n int, body text)")
     table = copy.watch("t", "k")
     copy.load(table, [[str(k), "0", str(k) * (9 << 20)] for k in range(5)])

@@ -22,7 +22,7 @@ import pytest
 from nodes.recovery.offer import RemoteFiles
 from nodes.runtime.config import load
 from tests.support import bank
-from tests.support.cluster import ROOT, LocalCluster, running_cluster
+from tests.support.cluster import NO_REBALANCING, ROOT, LocalCluster, running_cluster
 from tests.support.processes import die_with_parent
 from tests.support.recoveries import recover, wait_recoverable
 from tests.support.transfers import TransferLoad, whole_transfers
@@ -170,7 +170,8 @@ def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_
 
 @pytest.mark.long
 def test_two_of_five_nodes_do_without_the_oracle_and_refusals_name_the_way_out(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "home", nodes=5, shards=SHARDS, restart_s=None) as cluster:
+    # The test knows which replicas n4 and n5 have, so the split must not make the balancer move them.
+    with running_cluster(tmp_path / "home", NO_REBALANCING, nodes=5, shards=SHARDS, restart_s=None) as cluster:
         with cluster.client() as client:
             bank.create(client, SHARDS)
             cluster.split("s2")
