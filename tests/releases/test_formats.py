@@ -14,7 +14,7 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 
-from tests.releases import RECORDED_FORMATS, changelog_headings, formats
+from tests.releases import PREVIOUS_FORMATS, RECORDED_FORMATS, changelog_headings, formats
 from tests.support.lint import ROOT
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
@@ -27,9 +27,9 @@ def message(*fields: Any, tag: int = 1) -> Any:
     return msgspec.defstruct("Message", fields, array_like=True, tag=tag)
 
 
-@pytest.fixture(scope="module")
-def previous() -> dict[str, Any]:
-    return json.loads(RECORDED_FORMATS.read_text())
+@pytest.fixture(params=[PREVIOUS_FORMATS, RECORDED_FORMATS], ids=["previous", "newest"])
+def previous(request: pytest.FixtureRequest) -> dict[str, Any]:
+    return json.loads(request.param.read_text())
 
 
 def test_all_that_the_previous_release_has_stored_can_be_decoded(previous: dict[str, Any]) -> None:
@@ -37,10 +37,10 @@ def test_all_that_the_previous_release_has_stored_can_be_decoded(previous: dict[
     assert [change for old, new in pairs for change in formats.incompatibilities(old, new)] == []
 
 
-def test_the_recording_is_that_of_the_newest_release(previous: dict[str, Any]) -> None:
+def test_the_recording_is_that_of_the_newest_release() -> None:
     """A later recording would hide the changes that break an upgrade."""
     promised = [each for each in changelog_headings() if "released" not in each]
-    assert previous["release"] == promised[0]
+    assert json.loads(RECORDED_FORMATS.read_text())["release"] == promised[0]
 
 
 def test_files_and_the_placement_of_keys_are_unchanged(previous: dict[str, Any]) -> None:

@@ -22,7 +22,7 @@ from nodes.core.bootstrap import Incarnation
 from nodes.messages import NODE_CODE, ObsoleteFormatMarker
 from nodes.runtime.node import open_store
 from nodes.storage.journal import Journal
-from tests.releases import PREVIOUS_RELEASE, RECORDED_FORMATS
+from tests.releases import PREVIOUS_FORMATS, PREVIOUS_RELEASE
 from tests.support import bank
 from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster
@@ -141,7 +141,7 @@ def test_without_the_setting_a_new_cluster_gets_two_shards_and_an_old_one_keeps_
 def previous_release_can_read(data: Path) -> bool:
     with closing(Journal(data, on_durable=print, on_failure=print)) as journal:
         tags = {f"array {msgspec.msgpack.decode(record)[1][0]}" for record in journal.replay()}
-    return tags <= json.loads(RECORDED_FORMATS.read_text())["stored"][0].keys()
+    return tags <= json.loads(PREVIOUS_FORMATS.read_text())["stored"][0].keys()
 
 
 def test_a_cluster_of_0_4_0_that_was_killed_under_load_opens_in_place_and_cannot_go_back(tmp_path: Path) -> None:
