@@ -80,6 +80,11 @@ def entry_with_parts(index: TableDef, parts: Sequence[bytes], row_key: Sequence[
     return [*parts, key_suffix, *row_key]
 
 
+def has_tie(index: TableDef, index_entry: Sequence[Value]) -> bool:
+    """Returns whether the entry's key ends with that of its row, so that other rows may have the same values."""
+    return bool(index_entry[len(detail_of(index).keys)])
+
+
 def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:
     """Returns whether at most one row may have these keys."""
     return index.is_unique and (index.nulls_are_equal or NULL not in parts)

@@ -48,7 +48,14 @@ from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection
 from nodes.storage.sqlite.digest import digest_at
-from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error, with_duplicate_key
+from nodes.storage.sqlite.errors import (
+    STATEMENT_ERRORS,
+    STORAGE_ERRORS,
+    describe,
+    insertion_error,
+    may_name_duplicate,
+    storage_error,
+)
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
 from nodes.storage.sqlite.layout import COMMITTED
@@ -423,14 +430,14 @@ class SqliteEngine(SqliteStore):
                 rows, scanned = self._select(fragment, budget_ms)
                 count = len(rows)
         except apsw.ConstraintError as error:
-            if fragment.shows_rows_from < 0:
+            if not may_name_duplicate(fragment):
                 raise
             # Each item of a batch before the failed one has inserted its row.
             inserted = self._main.db.total_changes() - changes_before
-            params = fragment.batch[inserted] if fragment.batch else fragment.params[fragment.shows_rows_from :]
+            params = fragment.batch[inserted] if fragment.batch else fragment.params
             query = partial(self._main.run, writable=NO_TABLES)
             layout = self._tables.layouts[fragment.tables[0][0]]
-            raise with_duplicate_key(error, layout, params, query, fragment.shown_values) from error
+            raise insertion_error(error, layout, fragment, params, query, self.tables) from error
         check_counts(fragment, count, self._changes)
         if self._main.budget.is_exhausted():
             raise BudgetExceeded

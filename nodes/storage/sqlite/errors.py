@@ -14,8 +14,8 @@ from typing import Any
 import apsw
 
 from nodes.core.engine import StoreBlocked
-from nodes.sql.gather import duplicates
-from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
+from nodes.sql.gather import duplicates, indexes
+from nodes.sql.schema import BIGINT, INT, EntryKind, Fragment, TableDef
 from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import CheckKind, Layout
 from txstore.errors import (
@@ -93,28 +93,40 @@ def describe(error: Exception, layouts: Mapping[str, Layout], statement: int) ->
     return info
 
 
-def with_duplicate_key(
+def may_name_duplicate(fragment: Fragment) -> bool:
+    """Returns whether a ConstraintError of this fragment should go through `insertion_error`."""
+    return fragment.is_insert or fragment.shows_rows_from >= 0
+
+
+def insertion_error(
     error: apsw.ConstraintError,
     layout: Layout,
+    fragment: Fragment,
     params: Sequence[Value],
     query: Callable[[str, Any], object],
-    shown_values: dict[bytes, str] | None,
+    catalog: Callable[[], list[TableDef]],
 ) -> StoreError:
-    """Returns the error of a failed INSERT of the rows whose values are in `params`, with the key of a duplicate.
+    """Returns the error of an INSERT that has failed with `params`, with the key of a duplicate if that may be shown.
 
     SQLite does not say which row it has refused. That is the first one whose key is stored, or is that of an earlier
-    row. `query` runs SQL with its parameters, and returns its rows. `shown_values` is that of the `Fragment`.
+    row. `query` runs SQL with its parameters, and returns its rows. `catalog` returns the live definitions.
     """
     table = layout.table
     violation = _constraint(error, {table.physical: layout})
     if violation.info.sqlstate != "23505":
         return violation
+    if table.kind == EntryKind.INDEX and indexes.has_tie(table, params):
+        # Such entries are equal only if their rows have the same primary key, which another shard may report later.
+        return _duplicate(next((entry for entry in catalog() if entry.name == table.depends_on[0]), table))
+    if fragment.shows_rows_from < 0:
+        return violation
+    params = params[fragment.shows_rows_from :]
     condition = " AND ".join([f"{table.columns[position].sql} = ?" for position in table.primary_key])
     earlier_keys = set()
     for start in range(0, len(params), len(table.columns)):
         key = tuple([params[start + position] for position in table.primary_key])
         if key in earlier_keys or query(f"SELECT 1 FROM {table.physical} WHERE {condition}", key):
-            violation.info.detail |= duplicates.detail_of(table, key, shown_values)
+            violation.info.detail |= duplicates.detail_of(table, key, fragment.shown_values)
             break
         earlier_keys.add(key)
     return violation
@@ -164,8 +176,7 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
     table = layout.table
     column = next((defined.name for defined in table.columns if defined.physical == target.partition(".")[2]), "")
     if message.startswith("UNIQUE"):
-        name = table.key_name or _primary_key_name(table.name)
-        return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
+        return _duplicate(table)
     if message.startswith("NOT NULL"):
         message = f'null value in column "{column}" of relation "{table.local_name}" violates not-null constraint'
         return _violation(table, "23502", message, column=column)
@@ -173,6 +184,11 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
         return _check(layout, target)
     value_type = message.split()[2]  # the word after "cannot store"
     return _wrong_type(table, column, value_type)
+
+
+def _duplicate(table: TableDef) -> ConstraintViolation:
+    name = table.key_name or _primary_key_name(table.name)
+    return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
 
 
 def _check(layout: Layout, physical: str) -> StoreError:

@@ -34,7 +34,14 @@ from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, as_chang
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.engine import check_counts, read_at
-from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error, with_duplicate_key
+from nodes.storage.sqlite.errors import (
+    STATEMENT_ERRORS,
+    STORAGE_ERRORS,
+    describe,
+    insertion_error,
+    may_name_duplicate,
+    storage_error,
+)
 from nodes.storage.sqlite.images import PreUpdate, net_images, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.tables import catalog_at, try_definition
@@ -226,11 +233,10 @@ class StoreView:
                 error = raised
             connection.db.preupdate_hook(None)
             collisions = self._colliding_keys(self._changes[first_change:])
-            if not collisions and isinstance(error, apsw.ConstraintError) and fragment.shows_rows_from >= 0:
-                params = fragment.params[fragment.shows_rows_from :]
+            if not collisions and isinstance(error, apsw.ConstraintError) and may_name_duplicate(fragment):
                 query = partial(connection.run, writable=())
                 layout = self._fetched[fragment.tables[0][0]]
-                raise with_duplicate_key(error, layout, params, query, fragment.shown_values) from error
+                raise insertion_error(error, layout, fragment, fragment.params, query, self.tables) from error
             if not collisions and error is not None:
                 raise error
             if not collisions:

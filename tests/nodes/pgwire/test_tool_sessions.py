@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import Any
 
 import asyncpg
@@ -166,6 +167,44 @@ def test_a_duplicate_shows_its_key_to_the_roles_that_may_read_it(connection: Con
         return shown
 
     assert details_by_grant(connection) == details_by_grant(reference)
+
+
+# The entries of these indexes collide only if the rows' primary keys do.
+TIED_INDEXES = [
+    "INDEX ON repeated (price)",
+    "INDEX ON repeated (data, lower(note))",
+    "INDEX ON repeated USING hash (note)",
+    "UNIQUE INDEX ON repeated (missing, price)",
+]
+
+
+@pytest.mark.parametrize("index", TIED_INDEXES)
+def test_a_row_that_is_inserted_twice_violates_its_primary_key(
+    connection: Connection, reference: Connection, index: str
+) -> None:
+    """The rows and their entries are on various shards, so either side may notice the duplicate first."""
+
+    def row(number: int) -> str:
+        return f"({number}, {number}.50, {number + 3}, '[{number}]', 'N{number}', NULL)"
+
+    def errors(connection: Connection) -> list[tuple[str | None, ...]]:
+        columns = "id int PRIMARY KEY, price numeric, amount int, data jsonb, note text, missing int"
+        connection.execute(f"CREATE TABLE repeated ({columns})")
+        connection.execute(f"CREATE {index}")
+        connection.execute(f"INSERT INTO repeated VALUES {', '.join(map(row, range(8)))}")
+        shown = []
+        for number in range(8):
+            for rows in (row(number), f"{row(number + 10)}, {row(number)}"):
+                for block in (nullcontext, connection.transaction):
+                    with pytest.raises(psycopg.errors.UniqueViolation) as caught, block():
+                        connection.execute(f"INSERT INTO repeated VALUES {rows}")
+                    diag = caught.value.diag
+                    assert diag.message_detail in (None, f"Key (id)=({number}) already exists.")
+                    shown.append((diag.message_primary, diag.table_name, diag.constraint_name))
+        connection.execute("DROP TABLE repeated")
+        return shown
+
+    assert errors(connection) == errors(reference)
 
 
 def test_pgadmin_opens_a_session(connection: Connection, reference: Connection) -> None:
