@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import signal
 import sqlite3
+import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
@@ -26,14 +28,17 @@ from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.requests import Request
 from txstore.server.backups import dump
 from txstore.server.config.data_dir import DataDir
+from txstore.server.management.commands.move import Command as MoveCommand
 from txstore.server.moving.access import find_database, mover_statement
-from txstore.server.moving.record import Identity, Phase, Progress, Record, State
+from txstore.server.moving.errors import MoveError
+from txstore.server.moving.record import Action, Identity, Phase, Progress, Record, State
 from txstore.server.moving.reporter import INTERVAL_S
 from txstore.server.moving.source.fence import prepare_fence
 from txstore.server.moving.source.obstacles import MAX_SEQUENCES
 
 READ_ONLY = "25006"
 HISTORY_KEPT_MS = 10_000
+HELD_S = 5  # the mover begins a new attempt within this time
 SCHEMA = """CREATE TABLE notes (id serial PRIMARY KEY, body text);
     CREATE SEQUENCE unused;
     INSERT INTO notes (body) VALUES ('first'), ('second')"""
@@ -460,6 +465,33 @@ def test_a_missing_password_does_not_count_as_a_lost_source(move: Move) -> None:
     eventually(is_refused)
     assert "asks for a password" in move.run("abandon", "--yes", "--without-source", status=1)
     assert move.phase == Phase.FOLLOWING
+
+
+@pytest.mark.long
+def test_a_late_confirmation_does_not_end_the_next_move(move: Move, monkeypatch: pytest.MonkeyPatch) -> None:
+    def move_again_and_say_yes(_question: str) -> str:
+        move.run("abandon", "--yes")
+        move.follow()
+        return "y"
+
+    mover = move.follow()
+    move.run("cutover", "--yes")
+    move.run("back", "--yes")
+    output_of(mover, 0)
+    monkeypatch.setattr("builtins.input", move_again_and_say_yes)
+    with pytest.raises(MoveError, match="has ended meanwhile"):
+        MoveCommand()._order(move.operator, action=Action.ABANDON, database=move.database, without_source=False)
+    assert move.phase == Phase.FOLLOWING
+
+
+@pytest.mark.long
+def test_the_reported_pause_includes_earlier_attempts(move: Move) -> None:
+    move.follow()
+    with move.held_switch("cutover") as command:
+        time.sleep(HELD_S)
+    reported = re.search(r"([\d.]+) s after", output_of(command, 0))
+    assert reported is not None
+    assert float(reported[1]) >= HELD_S
 
 
 # -- interruptions

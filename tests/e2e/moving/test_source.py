@@ -160,6 +160,11 @@ def test_the_stored_address_does_not_depend_on_the_directory(tmp_path, monkeypat
     assert Source("sslrootcert=system").address == "sslrootcert=system"
 
 
+def test_an_outage_is_retried_whatever_the_name_of_the_host(tmp_path):
+    with pytest.raises(SourceUnavailable):
+        Source(make_conninfo(host=str(tmp_path / "certificate"))).connect()
+
+
 def test_a_refused_log_in_is_not_retried(db, monkeypatch):
     wrong = Source(make_conninfo(db.source.address, password=PASSWORD + "x"))
     attempts = {

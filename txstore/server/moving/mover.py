@@ -23,6 +23,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
 
@@ -108,6 +109,15 @@ def _failure(subject: str, error: Exception, phase: Phase) -> list[str]:
     return [one_line(f"The {subject} has failed: {error}."), MEANINGS[phase]]
 
 
+@dataclass
+class _Switch:
+    """Holds what a mover knows about its last cutover or return, which may take several attempts."""
+
+    prepared_for: str = ""  # the id of the order whose work before the pause is done
+    warnings: list[str] = field(default_factory=list)  # of that work
+    paused_at: float | None = None  # when this mover began to stop the source's writes, on the monotonic clock
+
+
 class Mover:
     """Runs the move of a record, whose `source` may have a password.
 
@@ -133,6 +143,7 @@ class Mover:
         self.only_order = only_order
         self.reporter = Reporter(record, source, self.name, lambda progress: terminal.show(record.state, progress))
         self.is_locked_out = False  # whether another mover had the lock at the last attempt
+        self.switch = _Switch()
         self._identity = identity
 
     def run(self) -> None:
@@ -206,8 +217,7 @@ class _Attempt:
         self._progress = mover.reporter.progress
         self._say = mover.terminal.say
         self._verification: Verification | None = None
-        self._prepared_for = ""  # the id of the order whose work before the pause is done
-        self._warnings: list[str] = []  # of that work
+        self._switch = mover.switch
         self._announced: Phase | None = None
         self._has_ended = False
 
@@ -277,14 +287,16 @@ class _Attempt:
         """A view whose query fails must not keep the user from switching, so that is only a warning."""
         activity = self._progress.activity
         self._progress.activity = "refreshing materialized views"
-        self._warnings = []
+        self._switch.warnings = []
         try:
             refresh()
         except (MoveError, StoreError) as error:
             if is_transient(error):
                 raise
             self._say(f"not all materialized views were refreshed: {error}")
-            self._warnings = ["Not all materialized views could be refreshed. Refresh them yourself, which shows why."]
+            self._switch.warnings = [
+                "Not all materialized views could be refreshed. Refresh them yourself, which shows why."
+            ]
         self._progress.activity = activity
 
     def _on_copy_progress(self) -> None:
@@ -362,7 +374,7 @@ class _Attempt:
             self._follower.apply_batch()
 
     def _approach_cutover(self, order: Order) -> None:
-        if self._prepared_for != order.id:
+        if self._switch.prepared_for != order.id:
             self._progress.activity = "adding the triggers to the source"
             try:
                 fence.prepare_fence(self._control, self._name, FENCE_TIMEOUT_S)
@@ -370,11 +382,12 @@ class _Attempt:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
             self._refresh_views(self._refresh_stores_views)
-            self._prepared_for = order.id
+            self._switch.prepared_for = order.id
         self._progress.activity = "catching up for the cutover"
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
         if has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
+            self._switch.paused_at = time.monotonic()
             self._enter_for(order, Phase.CUTTING_OVER)
 
     def _cut_over(self) -> None:
@@ -382,7 +395,6 @@ class _Attempt:
         if order is None:
             self._give_writes_back_to_source()
             return
-        started_at = time.monotonic()
         try:
             if not self._drain_source():
                 return
@@ -396,9 +408,11 @@ class _Attempt:
                 raise
             return
         # The store is open now, so no later error may lift the fence.
-        pause_s = time.monotonic() - started_at
-        outcome = f"The store takes the writes now, {pause_s:.1f} s after the source stopped taking them."
-        self._answer(order, True, [outcome, *self._warnings])
+        outcome = "The store takes the writes now."
+        if self._switch.paused_at is not None:  # otherwise an earlier mover has stopped them
+            pause_s = time.monotonic() - self._switch.paused_at
+            outcome = f"The store takes the writes now, {pause_s:.1f} s after the source stopped taking them."
+        self._answer(order, True, [outcome, *self._switch.warnings])
         self._drop_slot()  # a stand-in ends before the way back would do that
 
     def _drain_source(self) -> bool:
@@ -450,10 +464,10 @@ class _Attempt:
 
     def _approach_return(self, order: Order) -> None:
         self._progress.activity = "catching up for the return"
-        if self._prepared_for != order.id:
+        if self._switch.prepared_for != order.id:
             self._update_source()
             self._refresh_views(lambda: catalog.refresh_views(self._control))
-            self._prepared_for = order.id
+            self._switch.prepared_for = order.id
         started_at = time.monotonic()
         self._update_source()
         if time.monotonic() - started_at <= CLOSE_ENOUGH_S:
@@ -493,7 +507,7 @@ class _Attempt:
     def _confirm_return(self) -> None:
         if order := self._order(Action.BACK):
             outcome = "The source takes the writes again, and has every commit of the store."
-            self._answer(order, True, [outcome, *self._warnings])
+            self._answer(order, True, [outcome, *self._switch.warnings])
 
     # -- the ends
 

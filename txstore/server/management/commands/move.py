@@ -166,6 +166,8 @@ class Command(BaseCommand):
             return
         if not yes:
             confirm(QUESTIONS[action].format(database=move.database))
+        if record.read(Identity) != move.identity:  # the question may have waited for long
+            raise MoveError(f"that move has ended meanwhile. {UNCHANGED}")
         is_source_clean = move.state.phase == Phase.RETURNED  # its role for the mover may be gone too
         if without_source and not is_source_clean and _is_reachable(move.identity):
             raise MoveError(f"the source answers, so run the command without --without-source. {UNCHANGED}")

@@ -113,7 +113,7 @@ class Source:
             reason = " ".join(str(error).split())
             if "no password supplied" in reason:
                 raise PasswordMissing("the source asks for a password: give it in PGPASSWORD or ~/.pgpass") from None
-            if "certificate" in reason:
+            if "certificate" in reason.split():  # as a word, because a host's or a database's name may contain it
                 advice = "correct the address or the certificates, which each host needs at the same path"
                 raise MoveError(f"there is no secure connection to the source ({reason}): {advice}") from None
             if any(refusal in reason for refusal in _REFUSALS):
