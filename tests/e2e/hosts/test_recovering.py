@@ -99,7 +99,8 @@ def test_two_of_four_hosts_rebuild_the_cluster_from_their_replicas_and_from_the_
             ts = client.execute_many([("INSERT INTO notes VALUES ($1)", [note])]).commit_ts
             assert client.query("SELECT id FROM notes ORDER BY id")[:] == [[id] for id in range(1, note + 1)]
             timeline = Timeline(archive, dump.cluster_id(client))
-        eventually(lambda: timeline.inventory().has(ts))
+        # The first full backup may be later than that commit.
+        eventually(lambda: any(last >= ts for _, last in timeline.inventory().ranges()))
 
     with ExitStack() as cleanup:
         manage(

@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.faults.elections import epochs
 from tests.support import bank
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import LONG_ELECTION_TIMEOUT, LocalCluster, running_cluster
 from tests.support.slow_disk import delayed_syncs
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually
@@ -111,7 +111,8 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
     down = leader % 3 + 1
     local_cluster.pause(down)
     try:
-        time.sleep(2)  # after this silence, the leader counts the node as down
+        # The leader counts the node as down after an election timeout of its ticks, which may be late.
+        time.sleep(2 * LONG_ELECTION_TIMEOUT["election_timeout_ms"] / 1000)
         with local_cluster.operator(leader) as operator, pytest.raises(Unavailable, match="leader has not changed"):
             operator.transfer_leader(group, down, timeout=4.0)
         increment(client, local_cluster.shards)

@@ -137,7 +137,8 @@ def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_
                     client.execute(sql)
                 kept = client.execute_many(bank.transfer_statements(7, 1, 2, 3))
                 timeline = Timeline(archive, dump.cluster_id(client))
-            eventually(lambda: timeline.inventory().has(kept.commit_ts))
+            # The first full backup may be later than that commit.
+            eventually(lambda: any(last >= kept.commit_ts for _, last in timeline.inventory().ranges()))
             cluster.kill(3, 4, 5)
             acknowledged = []
 
