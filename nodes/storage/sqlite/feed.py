@@ -164,7 +164,9 @@ class ChangeScanner:
             f"SELECT {keys} FROM {scan.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{after_cursor}",
             f"SELECT DISTINCT {keys} FROM {self._history} WHERE {superseded}{after_cursor}",
         ]
-        queries = queries[-1:] if scan.part == FeedPart.DELETES else queries
+        if scan.part == FeedPart.DELETES:
+            # Every delete ends a version. One that only began here would be found once a later commit has replaced it.
+            queries = [f"SELECT DISTINCT {keys} FROM {self._history} WHERE _end BETWEEN ?1 AND ?2{after_cursor}"]
         return [(begin - 1, end, list(row)) for row in self._first(queries, len(scan.keys), [begin, end, *key])]
 
     def _placeholders(self) -> str:

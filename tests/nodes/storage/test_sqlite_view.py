@@ -10,7 +10,7 @@ import pytest
 
 from nodes.core.engine import Evaluation
 from nodes.sql.ddl.planner import catalog_fragments
-from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Fragment, Image
+from nodes.sql.schema import SYSTEM_TABLE, CreateTable, FeedPart, FeedScan, Fragment, Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, writes
@@ -174,4 +174,20 @@ def test_the_view_hides_spills_from_snapshots_only(tmp_path: Path) -> None:
     engine.commit()
     assert (view.read(query, 30).rows, view.evaluate([query]).rows[0].rows) == ([[1, 100, None]], [[5]])
     view.close()
+    engine.close()
+
+
+def test_a_later_commit_does_not_change_the_deletes_of_a_spilled_transaction(tmp_path: Path) -> None:
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
+    deletes = reads("")
+    deletes.since = FeedScan(10, [], "t2_1", ["id"], ["id", "balance"], 100, 1_000, FeedPart.DELETES, [0])
+    engine.begin()
+    engine.spill(b"txn", 1, [Image(2, [1], 10, None), Image(2, None, 0, [2, 5, None])], 20)
+    engine.publish_spills(b"txn", 30)
+    engine.commit()
+    page = engine.read(deletes, 30).rows
+    ((changes, _),) = page
+    assert [change[:4] for change in changes] == [[30, [1], [1, 100], None]]
+    apply(engine, [Image(2, [2], 20, None)], 40)
+    assert engine.read(deletes, 30).rows == page
     engine.close()
