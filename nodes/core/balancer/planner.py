@@ -290,6 +290,8 @@ class Planner:
             return  # that node will soon be back or dead, and either changes the shares
         if any(move.kind in (MoveKind.ADD_REPLICA, MoveKind.REMOVE_REPLICA) for move in constraints.moves.values()):
             return  # more of them may follow
+        if any(constraints.relieves_disk(move) for move in constraints.moves.values()):
+            return  # more shards may have to leave that disk, which changes the shares of their targets
         yield from self._even_out(self._shards, self._bytes)
         yield from self._even_out(self._system, self._system_replicas)
         # The remaining rules count leaders and loads, so they wait until only handovers are running.

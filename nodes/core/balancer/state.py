@@ -12,7 +12,7 @@ import msgspec
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.locality import Locality, count_neighbors
-from nodes.core.membership import ClusterMembership, Members
+from nodes.core.membership import ClusterMembership, Members, Move
 from nodes.sql.shard_map import ShardMap
 from txstore.protocol.ids import node_name, node_names
 from txstore.protocol.placement import MoveKind
@@ -194,6 +194,11 @@ class Constraints:
         """Returns whether the node is close to refusing writes, even once the running moves have ended."""
         node_state = self.state.nodes[node]
         return self.is_up(node) and node_state.spare_bytes + self._released[node] < node_state.cushion_bytes
+
+    def relieves_disk(self, move: Move) -> bool:
+        """Returns whether the move takes a replica off a node that is close to refusing writes at present."""
+        source = self.state.nodes.get(move.source)
+        return move.kind == MoveKind.MOVE and source is not None and source.spare_bytes < source.cushion_bytes
 
     def has_ample_room(self, node: int, size: int) -> bool:
         """Returns whether the node would be far from filling with a further store of `size` bytes."""

@@ -386,6 +386,14 @@ def test_shards_leave_a_disk_that_is_filling_and_do_not_come_back() -> None:
     assert [move.target for move in model.settle() if move.kind == MoveKind.MOVE] == [2, 2]
 
 
+def test_shards_are_evened_out_only_after_the_full_disks_are_relieved() -> None:
+    """The disk cannot report by how much it is too small, so more shards leave it than the first moves suggest."""
+    model = DiskModel({1: 10_000 * MIB, 2: 0, 3: 10_000 * MIB, 4: 10_000 * MIB, 5: 10_000 * MIB}, shards=6)
+    model.change("s1", used_bytes=300 * MIB)
+    model.change("s2", used_bytes=300 * MIB)
+    assert {move.reason for move in model.plan()} == {"the disk of n2 is filling"}
+
+
 def test_the_balancer_moves_only_the_shards_that_a_voter_has_room_to_copy() -> None:
     model = DiskModel({1: 10_000 * MIB, 2: 0, 3: 10_000 * MIB, 4: 10_000 * MIB}, shards=4)
     model.nodes = {node: replace(described, uncopyable=("s1",)) for node, described in model.nodes.items()}
