@@ -49,6 +49,7 @@ refuses() {
 
 step "debootstrap"
 sh "$checkout/tests/e2e/debian_root.sh" "$root" make
+echo "127.0.0.1 localhost" >"$root/etc/hosts"  # Debian's installer writes this, and debootstrap does not
 mkdir -p "$root/dev/shm" "$root/srv/txstore"
 tar -C "$checkout" --exclude=./.venv --exclude=./var --exclude=./.git --exclude=./build --exclude=__pycache__ \
     --exclude='.*_cache' -cf - . | tar -C "$root/srv/txstore" --no-same-owner -xf -

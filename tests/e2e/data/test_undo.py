@@ -569,7 +569,8 @@ def model_undo(before: State, after: State, present: State, width: int) -> tuple
 
     def unique_values(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> set[tuple[int, Any]]:
         values = enumerate(row if row and key[0] == "accounts" else ())
-        return {(at, value) for at, value in values if at in (NAME, CODE) and value is not None}
+        unique = [(at, value) for at, value in values if at in (NAME, CODE, NUMBER, TOKEN)]
+        return {(at, value) for at, value in unique if value is not None and value is not ANY}
 
     def is_unchanged(key: tuple[Any, ...]) -> bool:
         if key in present and key in after:
