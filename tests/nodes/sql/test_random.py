@@ -57,6 +57,20 @@ def test_unloading_keeps_the_trailing_spaces_that_loading_cannot_restore(tiny):
     assert json.loads(file.getvalue()) == {"free": "a ", "fixed": "a", "nested": "a "}
 
 
+class RoundWithRefusedKey(Round):
+    """PostgreSQL accepts this foreign key, and then fails each insert that it has to check."""
+
+    def _execute(self) -> None:
+        self._define("CREATE TABLE parent (id INT PRIMARY KEY, codes CHAR(3)[] UNIQUE)")
+        self._define("CREATE TABLE child (id INT PRIMARY KEY, codes CHAR(3)[] REFERENCES parent (codes))")
+
+
+def test_a_round_leaves_out_a_foreign_key_that_the_store_refuses_on_purpose(tiny):
+    fuzz_round = RoundWithRefusedKey(tiny, 0)
+    fuzz_round.run()
+    assert fuzz_round.script == ["CREATE TABLE parent (id INT PRIMARY KEY, codes CHAR(3)[] UNIQUE)"]
+
+
 def test_every_type_of_postgresql_has_samples(tiny):
     """The category Z has internal types. Neither they nor gtsvector take any input."""
     tiny.theirs.clear()

@@ -47,7 +47,10 @@ TINY_LIMITS = (
     "nodes.storage.sqlite.versions:PAGE_ROWS=7",
     "nodes.storage.sqlite.versions:PAGE_BYTES=2000",
 )
-DOCUMENTED = re.compile("converting a column that the foreign key|a deferrable constraint over")
+# The store refuses these changes on purpose, though PostgreSQL accepts them.
+DOCUMENTED = re.compile(
+    "converting a column that the foreign key|a deferrable constraint over|whose types PostgreSQL cannot compare"
+)
 
 _DECIMAL = re.compile(r"-?\d+\.\d+")
 
