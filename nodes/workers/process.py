@@ -20,6 +20,7 @@ import msgspec
 
 from nodes.postgres.worker import process
 from nodes.resources import GcTrigger
+from nodes.sql.values.functions import close_scratch_connection
 from nodes.storage.sqlite.view import StoreView
 from nodes.workers.tasks import (
     BackendConnected,
@@ -37,6 +38,8 @@ from txstore.protocol.frames import MAX_NODE_BYTES, encode_frame
 MAX_SQLITE_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement fails instead of exhausting the machine
 MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
 MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room in a frame for the messages around the result
+MAX_KEPT_SQLITE_BYTES = 128 << 20  # between tasks; reading the largest row takes about 300 MiB
+RELEASE_INTERVAL_BYTES = 16 << 20  # of tasks; see `TaskRunner.release_parameters`
 MAX_OPEN_STORES = 8
 GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
 
@@ -64,6 +67,7 @@ def serve(channel: socket.socket) -> None:
     garbage = GcTrigger()  # planning leaves reference cycles that are large, but too few to reach GC_THRESHOLD
     while (body := _read_frame(channel)) is not None:
         send(runner.run(body))
+        runner.release_parameters(len(body))
         garbage.poll()
 
 
@@ -72,6 +76,7 @@ class TaskRunner:
 
     def __init__(self) -> None:
         self._views: OrderedDict[str, StoreView] = OrderedDict()  # by path, least recently used first
+        self._task_bytes = 0  # since SQLite's connections were last closed
 
     def run(self, body: bytes) -> TaskResult:
         """Runs an encoded WorkerTask. Every error becomes an answer, so a failing task does not end the worker."""
@@ -89,6 +94,22 @@ class TaskRunner:
             return TaskResult(error=Unavailable(message).info)
         except Exception as error:
             return TaskResult(error=internal_error(error).info)
+
+    def release_parameters(self, task_bytes: int) -> None:
+        """Closes SQLite's connections if they keep too much memory. Call it after each task, with its encoded size.
+
+        A statement keeps a copy of its parameters while it is in apsw's cache, which cannot be emptied. So large values
+        would use up MAX_SQLITE_BYTES, and later tasks would fail. The schemas of many tables take much memory too, but
+        must not be parsed again for each task. So it waits until the tasks have brought RELEASE_INTERVAL_BYTES.
+        """
+        self._task_bytes += task_bytes
+        if self._task_bytes < RELEASE_INTERVAL_BYTES or apsw.memory_used() <= MAX_KEPT_SQLITE_BYTES:
+            return
+        self._task_bytes = 0
+        for view in self._views.values():
+            view.close()
+        self._views.clear()
+        close_scratch_connection()
 
     def _execute(self, task: WorkerTask) -> Any:
         evaluator: Any = self._view(task.path) if task.path else None

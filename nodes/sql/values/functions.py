@@ -100,6 +100,14 @@ def scratch_connection() -> apsw.Connection:
     return connection
 
 
+def close_scratch_connection() -> None:
+    """Frees the memory of this thread's `scratch_connection`. Its next use opens another one."""
+    connection: apsw.Connection | None = getattr(_local, "connection", None)
+    if connection is not None:
+        _local.connection = None
+        connection.close(True)
+
+
 def evaluate(expressions: str, params: Sequence[Any] = ()) -> list[Any]:
     """Returns the values of comma-separated `expressions` in the engine's dialect, or raises their error."""
     row = scratch_connection().execute(f"SELECT {expressions}", tuple(params)).fetchone()
