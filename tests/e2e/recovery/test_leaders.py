@@ -64,13 +64,17 @@ def test_leadership_moves_to_the_requested_node_and_back(
 
 @pytest.mark.system
 def test_a_leader_whose_disk_alone_is_slow_gives_way(local_cluster: LocalCluster, client: Cluster) -> None:
+    """Only the journal is slowed. A store syncs on the event loop now and then, which would cause an election."""
     slow = local_cluster.leader_of("s1")
+    journal = list((local_cluster.data_dir(slow) / "data").glob("segment-*"))
+    assert journal
+    delay_ms = 2 * LONG_ELECTION_TIMEOUT["election_timeout_ms"]  # a leader waits one such timeout for its disk
 
     def has_given_way() -> bool:
         increment(client, local_cluster.shards)
         return local_cluster.leader_of("s1") != slow
 
-    with delayed_syncs([local_cluster.processes[slow].pid], delay_us=3_500_000):
+    with delayed_syncs([local_cluster.processes[slow].pid], delay_us=1000 * delay_ms, files=journal):
         eventually(has_given_way)
     assert "because its disk is slower" in (local_cluster.data_dir(slow) / "log").read_text()
 
