@@ -12,6 +12,7 @@ bootstrapped cluster, with 2 for a wrong configuration, and else with 1.
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import os
 import shlex
@@ -125,6 +126,7 @@ def pid_file_written(pid_file: Path) -> Iterator[None]:
 
 def serve(config: Config) -> int:
     """Runs the node and returns the exit status."""
+    gc.disable()  # the imports and the recovery create only long-lived objects; the node enables it once it runs
     from nodes.network import listener
     from nodes.runtime import node
 

@@ -11,7 +11,6 @@ another write. So does an unexpected exception, because a half-finished turn mus
 from __future__ import annotations
 
 import asyncio
-import gc
 import logging
 import os
 import secrets
@@ -535,7 +534,6 @@ def serve(config: Config) -> int:
     if config.removed_file.exists():
         log.critical("n%d %s", config.node, config.removed_file.read_text() or REMOVED)
         return EXIT_NOT_A_MEMBER
-    gc.disable()  # startup creates only long-lived objects
     try:
         fork_server = ForkServer(config.constants)  # before this process has threads
         with ExitStack() as cleanup, asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -209,6 +209,7 @@ class PostgresServer:
         )
         sql = ";\n\n".join([_setup_script(), *drop_other_databases, "VACUUM FREEZE"])
         self._run_to_completion("postgres", *single_user, "template1", stdin_text=sql)
+        self._run_to_completion("pg_resetwal", data)  # each start would unpack megabytes of WAL, only to delete them
 
     def _run_to_completion(self, *command: Any, stdin_text: str = "") -> None:
         # These programs are not confined, because they get only our own scripts and files, and some need a shell.
