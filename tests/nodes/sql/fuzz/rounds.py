@@ -48,9 +48,8 @@ TINY_LIMITS = (
     "nodes.storage.sqlite.versions:PAGE_BYTES=2000",
 )
 # The store refuses these changes on purpose, though PostgreSQL accepts them.
-DOCUMENTED = re.compile(
-    "converting a column that the foreign key|a deferrable constraint over|whose types PostgreSQL cannot compare"
-)
+DOCUMENTED = re.compile("converting a column that the foreign key|a deferrable constraint over")
+DOCUMENTED_FOR_ARRAYS = "whose types PostgreSQL cannot compare"
 
 _DECIMAL = re.compile(r"-?\d+\.\d+")
 
@@ -201,7 +200,8 @@ class Round:
         ts = self._now()
         before = self._table_states()
         ours = self._databases.ours.query(sql + shard_by)
-        if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
+        is_documented = DOCUMENTED.search(ours.message) or ("[]" in sql and DOCUMENTED_FOR_ARRAYS in ours.message)
+        if ours.error != REFUSED or not is_documented:
             self.script.append(sql + shard_by)
             self._compare_outcomes(
                 sql, (), self._databases.theirs.query(sql)._replace(row_count=0), ours, is_ordered=False
