@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import apsw
+
 from nodes.sql.plan import MATCHES, BoundStatement, MergePlan
 from nodes.sql.schema import ShardRows, quote
 from nodes.sql.time_budget import BudgetExceeded
@@ -16,7 +18,7 @@ from nodes.sql.values.functions import scratch_connection
 from nodes.sql.values.text_format import format_rows
 from nodes.sql.values.types import to_client
 from nodes.storage.sqlite.connection import collect_rows
-from txstore.errors import ExpectationFailed, StoreError, internal_error
+from txstore.errors import ExpectationFailed, StoreError, TooLarge, internal_error
 from txstore.protocol.requests import Result, Value
 
 
@@ -111,6 +113,8 @@ def _query(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
         all_rows = [row for shard in sorted(rows) for row in rows[shard].rows]
         connection.executemany(f"INSERT INTO gathered VALUES ({placeholders})", all_rows)
         return collect_rows(cursor.execute(plan.sql, tuple(plan.params)))
+    except apsw.NoMemError as error:  # a worker process limits SQLite's memory
+        raise TooLarge("the statement needs too much memory to merge the rows of its shards: ask for less") from error
     finally:
         cursor.close(True)  # a result that is too large is not read to its end
         connection.execute("DROP TABLE gathered")

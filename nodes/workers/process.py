@@ -39,7 +39,7 @@ MAX_SQLITE_BYTES = 512 << 20  # limits SQLite's memory, so that a huge statement
 MAX_PROCESS_BYTES = 1 << 30  # the same for the whole process
 MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room in a frame for the messages around the result
 MAX_KEPT_SQLITE_BYTES = 128 << 20  # between tasks; reading the largest row takes about 300 MiB
-RELEASE_INTERVAL_BYTES = 16 << 20  # of tasks; see `TaskRunner.release_parameters`
+RELEASE_INTERVAL_BYTES = 16 << 20  # of tasks; see `TaskRunner.close_bloated_connections`
 MAX_OPEN_STORES = 8
 GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
 
@@ -67,7 +67,7 @@ def serve(channel: socket.socket) -> None:
     garbage = GcTrigger()  # planning leaves reference cycles that are large, but too few to reach GC_THRESHOLD
     while (body := _read_frame(channel)) is not None:
         send(runner.run(body))
-        runner.release_parameters(len(body))
+        runner.close_bloated_connections(len(body))
         garbage.poll()
 
 
@@ -95,8 +95,8 @@ class TaskRunner:
         except Exception as error:
             return TaskResult(error=internal_error(error).info)
 
-    def release_parameters(self, task_bytes: int) -> None:
-        """Closes SQLite's connections if they keep too much memory. Call it after each task, with its encoded size.
+    def close_bloated_connections(self, task_bytes: int) -> None:
+        """Closes all SQLite connections if they keep too much memory. Call it after each task, with its encoded size.
 
         A statement keeps a copy of its parameters while it is in apsw's cache, which cannot be emptied. So large values
         would use up MAX_SQLITE_BYTES, and later tasks would fail. The schemas of many tables take much memory too, but

@@ -36,7 +36,7 @@ from txstore.protocol.requests import Value
 STATEMENT_ERRORS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
 
 # These come from the file or the machine. They are subclasses of apsw.Error, so catch them before STATEMENT_ERRORS.
-# Only view.py blames a statement for one of them: NoMemError, because a worker process limits SQLite's memory.
+# Only view.py and merge.py blame a statement for one of them: NoMemError, because a worker limits SQLite's memory.
 STORAGE_ERRORS = (
     apsw.IOError, apsw.FullError, apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError, apsw.NoMemError,
     apsw.ReadOnlyError, apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.PermissionsError,

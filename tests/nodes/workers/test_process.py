@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -18,65 +18,104 @@ from nodes.postgres.worker import WarmUp
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from nodes.sql.schema import ShardRows
 from nodes.storage.sqlite.engine import SqliteEngine
-from nodes.workers.process import MAX_SQLITE_BYTES, _read_frame
-from nodes.workers.tasks import MergeRows, TaskResult, WorkerTask, replies, task_frame
+from nodes.workers.process import MAX_SQLITE_BYTES
+from nodes.workers.tasks import MergeRows, TaskResult, WorkerReady, WorkerTask, replies, task_frame
 from tests.nodes.storage.bank import reads, with_accounts
 from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S
+from txstore.errors import StoreError, TooLarge
+from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder
 from txstore.protocol.requests import Result
 
 WORKER = "import socket; from nodes.workers.process import serve; serve(socket.socket(fileno=0))"
 LARGE_VALUE = bytes(24 << 20)  # The smaller of the caches keeps the parameters of about 25 merges.
 
-RunTask = Callable[[WorkerTask], msgspec.Raw]
+
+class Worker:
+    """The node's end of a worker that is ready for tasks."""
+
+    def __init__(self, process: subprocess.Popen[bytes], channel: socket.socket) -> None:
+        self.process = process
+        self.channel = channel
+        self._replies = self._receive()
+        assert isinstance(next(self._replies), WorkerReady)
+
+    def run(self, task: WorkerTask) -> msgspec.Raw:
+        """Returns the task's encoded result, or raises its error."""
+        self.channel.sendall(task_frame(task))
+        answer = next(self._replies)
+        assert isinstance(answer, TaskResult)
+        if answer.error is not None:
+            raise StoreError.of(answer.error)
+        return answer.value
+
+    def _receive(self) -> Iterator[object]:
+        decoder = FrameDecoder(MAX_NODE_BYTES)
+        while data := self.channel.recv(1 << 16):
+            yield from map(replies.decode, decoder.feed(data))
 
 
-def test_a_closed_socket_is_not_reported_as_a_bug_of_the_task() -> None:
-    node, channel = socket.socketpair()
-    with node, channel:
-        worker = subprocess.Popen([sys.executable, "-c", WORKER], cwd=ROOT, stdin=channel, stderr=subprocess.PIPE)
-        channel.close()
-        assert node.recv(100), "the worker is ready"
-        node.shutdown(socket.SHUT_RD)
-        node.sendall(task_frame(WorkerTask("", WarmUp())))
-        assert (worker.communicate(timeout=TIMEOUT_S)[1], worker.returncode) == (b"", 0)
+@pytest.fixture
+def worker() -> Iterator[Worker]:
+    ours, theirs = socket.socketpair()
+    ours.settimeout(TIMEOUT_S)
+    with subprocess.Popen([sys.executable, "-c", WORKER], cwd=ROOT, stdin=theirs, stderr=subprocess.PIPE) as process:
+        theirs.close()
+        try:
+            yield Worker(process, ours)
+        finally:
+            ours.close()
+            process.kill()
 
 
-def query_a_store(run: RunTask, store: Path, sql: str) -> object:
-    answer = run(WorkerTask(str(store), Evaluate([reads(sql, LARGE_VALUE)], [])))
+def test_a_closed_socket_is_not_reported_as_a_bug_of_the_task(worker: Worker) -> None:
+    """Before it connects to PostgreSQL, a task tells the node of that."""
+    worker.channel.shutdown(socket.SHUT_RD)
+    worker.channel.sendall(task_frame(WorkerTask("", WarmUp())))
+    assert (worker.process.communicate(timeout=TIMEOUT_S)[1], worker.process.returncode) == (b"", 0)
+
+
+def query_a_store(worker: Worker, store: Path, sql: str) -> object:
+    answer = worker.run(WorkerTask(str(store), Evaluate([reads(sql, LARGE_VALUE)], [])))
     evaluation = msgspec.msgpack.decode(answer, type=Evaluation)
-    assert evaluation.error is None
+    if evaluation.error is not None:
+        raise StoreError.of(evaluation.error)
     return evaluation.rows[0].rows
 
 
-def query_merged_rows(run: RunTask, store: Path, sql: str) -> object:
+def query_merged_rows(worker: Worker, store: Path, sql: str) -> object:
     plan = MergePlan(sql=sql, names=("unused",), params=[LARGE_VALUE])
     bound = BoundStatement(PlanKind.SELECT, {1: reads(""), 2: reads("")}, plan, (), -1)
     no_rows = msgspec.Raw(msgspec.msgpack.encode([ShardRows([], 0)]))
-    answer = run(WorkerTask("", MergeRows([bound], {"s1": no_rows, "s2": no_rows})))
+    answer = worker.run(WorkerTask("", MergeRows([bound], {"s1": no_rows, "s2": no_rows})))
     (result,), _ = msgspec.msgpack.decode(answer, type=tuple[list[Result], object])
     return result.rows
 
 
+Query = Callable[[Worker, Path, str], object]
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Path]:
+    path = tmp_path / "s1.db"
+    with closing(with_accounts(SqliteEngine(path), (1, 100))):
+        yield path
+
+
 @pytest.mark.parametrize("query", [query_a_store, query_merged_rows])
 def test_the_parameters_of_earlier_statements_do_not_use_up_the_memory(
-    tmp_path: Path, query: Callable[[RunTask, Path, str], object]
+    worker: Worker, store: Path, query: Query
 ) -> None:
-    store = tmp_path / "s1.db"
-    node, channel = socket.socketpair()
+    for number in range(MAX_SQLITE_BYTES // len(LARGE_VALUE) + 1):
+        assert query(worker, store, f"SELECT length(?) + {number}") == [[len(LARGE_VALUE) + number]]
 
-    def run(task: WorkerTask) -> msgspec.Raw:
-        node.sendall(task_frame(task))
-        answer: TaskResult = replies.decode(_read_frame(node) or b"")
-        assert answer.error is None
-        return answer.value
 
-    with (
-        closing(with_accounts(SqliteEngine(store), (1, 100))),
-        subprocess.Popen([sys.executable, "-c", WORKER], cwd=ROOT, stdin=channel),
-        node,
-    ):
-        channel.close()
-        assert _read_frame(node), "the worker is ready"
-        for number in range(MAX_SQLITE_BYTES // len(LARGE_VALUE) + 1):
-            assert query(run, store, f"SELECT length(?) + {number}") == [[len(LARGE_VALUE) + number]]
+@pytest.mark.parametrize("query", [query_a_store, query_merged_rows])
+def test_a_statement_that_runs_out_of_memory_is_too_large_and_the_next_one_works(
+    worker: Worker, store: Path, query: Query
+) -> None:
+    # Each argument is a copy, and SQLite holds all of them at once.
+    copies = ", ".join(f"?1 || '{number}'" for number in range(MAX_SQLITE_BYTES // len(LARGE_VALUE) + 1))
+    with pytest.raises(TooLarge, match="the statement needs too"):
+        query(worker, store, f"SELECT length(max({copies}))")
+    assert query(worker, store, "SELECT length(?)") == [[len(LARGE_VALUE)]]
