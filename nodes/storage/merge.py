@@ -14,7 +14,7 @@ import apsw
 from nodes.sql.plan import MATCHES, BoundStatement, MergePlan
 from nodes.sql.schema import ShardRows, quote
 from nodes.sql.time_budget import BudgetExceeded
-from nodes.sql.values.functions import scratch_connection
+from nodes.sql.values.functions import close_scratch_connection, scratch_connection
 from nodes.sql.values.text_format import format_rows
 from nodes.sql.values.types import to_client
 from nodes.storage.sqlite.connection import collect_rows
@@ -107,9 +107,9 @@ def _query(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
     connection = scratch_connection()
     names = ", ".join(quote(name) for name in plan.names)
     placeholders = ", ".join("?" * len(plan.names))
-    connection.execute(f"CREATE TABLE gathered ({names})")
     cursor = connection.cursor()
     try:
+        connection.execute(f"CREATE TABLE gathered ({names})")
         all_rows = [row for shard in sorted(rows) for row in rows[shard].rows]
         connection.executemany(f"INSERT INTO gathered VALUES ({placeholders})", all_rows)
         return collect_rows(cursor.execute(plan.sql, tuple(plan.params)))
@@ -117,4 +117,7 @@ def _query(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
         raise TooLarge("the statement needs too much memory to merge the rows of its shards: ask for less") from error
     finally:
         cursor.close(True)  # a result that is too large is not read to its end
-        connection.execute("DROP TABLE gathered")
+        try:
+            connection.execute("DROP TABLE gathered")
+        except apsw.Error:  # that needs memory too, and a table that stayed would fail every later merge
+            close_scratch_connection()

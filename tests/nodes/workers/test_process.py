@@ -25,9 +25,13 @@ from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import StoreError, TooLarge
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder
-from txstore.protocol.requests import Result
+from txstore.protocol.requests import Result, Value
 
-WORKER = "import socket; from nodes.workers.process import serve; serve(socket.socket(fileno=0))"
+WORKER = """import socket, sys
+from nodes.workers import process
+process.MAX_SQLITE_BYTES = int(sys.argv[1])
+process.serve(socket.socket(fileno=0))"""
+SMALL_HEAP_BYTES = 32 << 20
 LARGE_VALUE = bytes(24 << 20)  # The smaller of the caches keeps the parameters of about 25 merges.
 
 
@@ -56,10 +60,12 @@ class Worker:
 
 
 @pytest.fixture
-def worker() -> Iterator[Worker]:
+def worker(request: pytest.FixtureRequest) -> Iterator[Worker]:
+    """A test's parameter replaces the limit on SQLite's memory."""
+    command = [sys.executable, "-c", WORKER, str(getattr(request, "param", MAX_SQLITE_BYTES))]
     ours, theirs = socket.socketpair()
     ours.settimeout(TIMEOUT_S)
-    with subprocess.Popen([sys.executable, "-c", WORKER], cwd=ROOT, stdin=theirs, stderr=subprocess.PIPE) as process:
+    with subprocess.Popen(command, cwd=ROOT, stdin=theirs, stderr=subprocess.PIPE) as process:
         theirs.close()
         try:
             yield Worker(process, ours)
@@ -83,13 +89,17 @@ def query_a_store(worker: Worker, store: Path, sql: str) -> object:
     return evaluation.rows[0].rows
 
 
-def query_merged_rows(worker: Worker, store: Path, sql: str) -> object:
-    plan = MergePlan(sql=sql, names=("unused",), params=[LARGE_VALUE])
+def merge(worker: Worker, plan: MergePlan, rows: list[list[Value]]) -> object:
+    """Merges the results of two shards, each of which has these rows."""
     bound = BoundStatement(PlanKind.SELECT, {1: reads(""), 2: reads("")}, plan, (), -1)
-    no_rows = msgspec.Raw(msgspec.msgpack.encode([ShardRows([], 0)]))
-    answer = worker.run(WorkerTask("", MergeRows([bound], {"s1": no_rows, "s2": no_rows})))
+    encoded = msgspec.Raw(msgspec.msgpack.encode([ShardRows(rows, len(rows))]))
+    answer = worker.run(WorkerTask("", MergeRows([bound], {"s1": encoded, "s2": encoded})))
     (result,), _ = msgspec.msgpack.decode(answer, type=tuple[list[Result], object])
     return result.rows
+
+
+def query_merged_rows(worker: Worker, store: Path, sql: str) -> object:
+    return merge(worker, MergePlan(sql=sql, names=("unused",), params=[LARGE_VALUE]), [])
 
 
 Query = Callable[[Worker, Path, str], object]
@@ -119,3 +129,13 @@ def test_a_statement_that_runs_out_of_memory_is_too_large_and_the_next_one_works
     with pytest.raises(TooLarge, match="the statement needs too"):
         query(worker, store, f"SELECT length(max({copies}))")
     assert query(worker, store, "SELECT length(?)") == [[len(LARGE_VALUE)]]
+
+
+@pytest.mark.parametrize("worker", [SMALL_HEAP_BYTES], indirect=True)
+def test_rows_that_fill_the_memory_leave_nothing_behind_for_the_next_merge(worker: Worker) -> None:
+    """Small rows leave too little even to drop their table."""
+    plan = MergePlan(sql="SELECT count(*) FROM gathered", names=("note",))
+    note = "x" * 3_000
+    with pytest.raises(TooLarge, match="too much memory to merge"):
+        merge(worker, plan, [[note]] * (SMALL_HEAP_BYTES // len(note)))
+    assert merge(worker, plan, [[note]]) == [[2]]
