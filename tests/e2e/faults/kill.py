@@ -31,6 +31,7 @@ from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.requests import Reply
+from txstore.server.launcher.up import NODE_RESTART_S
 
 PYTHON_CLIENTS = 4
 REST_CLIENTS = 3
@@ -39,6 +40,7 @@ MEDIAN_S = 1.5
 DRAIN_S = clients.RESOLVE_S + 15
 QUIET_S = 1.0
 COOLDOWN_S = 0.7
+STAYS_DOWN_S = 1.0  # longer than under `up`, or the quick return of a single node could hide a failover that is slow
 
 
 @dataclass
@@ -170,6 +172,7 @@ class BankTest:
         nodes = self.injector.targets(fault.target)
         result = Round(number, fault, nodes)
         if fault.action == node_faults.KILL:
+            self.cluster.restart_s = NODE_RESTART_S if fault.target == node_faults.ALL else STAYS_DOWN_S
             injected_at = self.injector.kill(nodes)
             self._time_recovery(result, injected_at)
         else:

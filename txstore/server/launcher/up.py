@@ -53,6 +53,8 @@ from txstore.server.launcher.supervisor import Program, ProgramState
 ENGINES = ("sqlite",)
 MAX_PORT = 65_535
 FIRST_NODE_PORT = 7101
+NODE_RESTART_S = 0.1  # the default is short, because the service waits this long if a majority of the nodes has died
+NODE_BACKOFF_S = 1.0  # the delay grows to this if a node keeps dying
 METRICS_PORT_OFFSET = 2000  # by default, a node's metrics port is this far above its own port
 # After an `up` is killed, the kernel needs a moment to release its ports.
 PORT_GRACE_S = 1.0
@@ -141,7 +143,7 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
         topology=topology,
         web_port=_integer(environment, "TXSTORE_WEB_PORT", 8000, 1, MAX_PORT),
         node_port=_integer(environment, "TXSTORE_NODE_PORT", FIRST_NODE_PORT, 1, MAX_PORT - nodes + 1),
-        restart_s=_restart_s(environment.get("TXSTORE_RESTART_S") or "1"),
+        restart_s=_restart_s(environment),
     )
     options = replace(options, metrics_port=_metrics_port(environment, options))
     return replace(options, sql_port=_sql_port(environment, options))
@@ -153,7 +155,7 @@ def _host_options(environment: Mapping[str, str], host: Host, topology: Topology
         port = getattr(host, field)
         if environment.get(variable, "") not in ("", str(port)):
             raise DataDirError(f"This host was set up with {variable}={port}, and its ports cannot change.")
-    restart_s = _restart_s(environment.get("TXSTORE_RESTART_S") or "1")
+    restart_s = _restart_s(environment)
     options = UpOptions(topology, host.web_port, host.node_port, restart_s, sql_port=host.sql_port, host=host)
     return replace(options, metrics_port=_metrics_port(environment, options))
 
@@ -221,8 +223,9 @@ def _integer(environment: Mapping[str, str], name: str, default: int, low: int, 
     return int(text)
 
 
-def _restart_s(text: str) -> float | None:
+def _restart_s(environment: Mapping[str, str]) -> float | None:
     """Parses TXSTORE_RESTART_S. "never" gives None."""
+    text = environment.get("TXSTORE_RESTART_S") or str(NODE_RESTART_S)
     if text == "never":
         return None
     try:
@@ -341,12 +344,13 @@ def programs(data_dir: DataDir, options: UpOptions, with_celery: bool = True) ->
 
 
 def _node(data_dir: DataDir, number: int, restart_s: float | None) -> Program:
-    """Returns the program of one node. Its restart delay does not grow, and it stays down once it is no member."""
+    """Returns the program of one node. It stays down once it is no member."""
     command = [sys.executable, "-m", "nodes", "serve", "--config", str(data_dir.node_config(number))]
     log = data_dir.node_folder(number) / "log"
     pid_file = data_dir.node_pid_file(number)
     lock_file = data_dir.node_lock_file(number)
-    program = Program(f"n{number}", command, log, pid_file, restart_s, restart_s or 0.0, EXIT_NOT_A_MEMBER, lock_file)
+    restart_s_max = max(restart_s or 0.0, NODE_BACKOFF_S)
+    program = Program(f"n{number}", command, log, pid_file, restart_s, restart_s_max, EXIT_NOT_A_MEMBER, lock_file)
     return replace(program, patience=NODE_PATIENCE)
 
 

@@ -36,7 +36,7 @@ def create(data_dir: DataDir, nodes: int = 3, shards: int = 6, replicas: int = 3
 
 def test_the_defaults_are_three_nodes_two_shards_three_replicas(data_dir):
     options = up.options_from({}, data_dir)
-    assert options == up.UpOptions(Topology(3, 2, 3, "sqlite"), 8000, 7101, 1.0, sql_port=options.sql_port)
+    assert options == up.UpOptions(Topology(3, 2, 3, "sqlite"), 8000, 7101, 0.1, sql_port=options.sql_port)
     assert options.addresses() == {1: "127.0.0.1:7101", 2: "127.0.0.1:7102", 3: "127.0.0.1:7103"}
 
 
@@ -49,6 +49,15 @@ def test_the_sql_port_is_the_first_free_one_from_5433(data_dir, monkeypatch, tak
 def test_restart_never_leaves_dead_nodes_down(data_dir):
     assert up.options_from({"TXSTORE_RESTART_S": "never"}, data_dir).restart_s is None
     assert up.options_from({"TXSTORE_RESTART_S": "0.5"}, data_dir).restart_s == 0.5
+
+
+@pytest.mark.parametrize(("variable", "first_s", "longest_s"), [("", 0.1, 1.0), ("1", 1.0, 1.0), ("20", 20.0, 20.0)])
+def test_the_delay_of_a_node_that_keeps_dying_grows_to_a_second_unless_it_is_longer(
+    data_dir, variable, first_s, longest_s
+):
+    options = up.options_from({"TXSTORE_RESTART_S": variable}, create(data_dir))
+    node = next(program for program in up.programs(data_dir, options) if program.name == "n1")
+    assert (node.restart_s, node.restart_s_max) == (first_s, longest_s)
 
 
 @pytest.mark.parametrize(
