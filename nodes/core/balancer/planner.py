@@ -430,17 +430,29 @@ class Planner:
         the replica that closes most of the gap, and then one that needs no handover.
         """
         constraints = self._constraints
+        just_left = self._just_left(target)
         fitting = [
             group
             for group in held
             if MIN_GAP * _weight(group) <= gap
             and target not in group.voters
+            and group.name not in just_left
             and constraints.crowding(group, source, target) <= constraints.crowding(group, source, source)
             and not constraints.copy_obstacle(group)
             and self._may_fill(source, target, group.used_bytes)
         ]
         fitting.sort(key=lambda group: (abs(gap - 2 * _weight(group)), group.voters[0] == source))
         return fitting[0] if fitting else None
+
+    def _just_left(self, node: int) -> set[str]:
+        """Returns the groups that have left `node` since the oldest running move began. The shares are not final before
+        that has ended, so it is too early to copy them back.
+        """
+        membership = self._state.membership
+        if not membership.moves:
+            return set()
+        since_ms = min([move.begun_ms for move in membership.moves])
+        return {move.group for move in membership.ended_moves if move.source == node and move.ended_ms >= since_ms}
 
     def _imbalance(self, moved: GroupState, source: int, target: int) -> str:
         """Returns the reason of a move that evens out replicas, for operators."""

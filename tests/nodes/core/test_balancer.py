@@ -171,6 +171,11 @@ def test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(s
         assert node not in model.nodes
 
 
+def test_a_replica_is_not_copied_back_while_older_moves_still_run() -> None:
+    """s1 leaves n1. Then a large shard can leave n1 too, which opens a gap of the size of s1."""
+    test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(951738706, 122)
+
+
 def test_nothing_moves_between_nearly_equal_nodes_that_are_far_from_the_mean() -> None:
     model = Model(shards=4)
     model.add(3, 4, host="shared")
