@@ -20,6 +20,8 @@ from txstore.server.config.data_dir import DataDir
 from txstore.server.hosts import tokens
 from txstore.server.launcher import up
 
+UP_VARIABLES = {"TXSTORE_METRICS_PORT": "0", "TXSTORE_RESTART_S": "never"}  # a killed node must stay down
+
 
 def client_of(data_dir: DataDir) -> Cluster:
     host = data_dir.require_host()
@@ -44,7 +46,7 @@ def test_a_joined_host_rebuilds_the_cluster(tmp_path: Path) -> None:
     first, survivor, new = (DataDir(tmp_path / name / "home") for name in ("first", "survivor", "new"))
 
     def start(data_dir: DataDir) -> Up:
-        cleanup.callback(terminate, started := Up(data_dir, "up", "--without-celery", TXSTORE_METRICS_PORT="0"))
+        cleanup.callback(terminate, started := Up(data_dir, "up", "--without-celery", **UP_VARIABLES))
         return started
 
     with ExitStack() as cleanup:
@@ -79,7 +81,7 @@ def test_two_of_four_hosts_rebuild_the_cluster_from_their_replicas_and_from_the_
 
     def start(data_dir: DataDir, *arguments: str) -> Up:
         command = arguments or ("up", "--without-celery")
-        cleanup.callback(terminate, started := Up(data_dir, *command, TXSTORE_METRICS_PORT="0"))
+        cleanup.callback(terminate, started := Up(data_dir, *command, **UP_VARIABLES))
         return started
 
     def recover(offering: int, gathering: int, *options: str) -> str:
