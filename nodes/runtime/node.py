@@ -530,6 +530,8 @@ def serve(config: Config) -> int:
     That is 0 after a signal, 2 for a wrong configuration, EXIT_NOT_A_MEMBER, 70 if it has lost its fork server, or 74
     if the node cannot start otherwise. A running node may also end the process without returning: with 74 if its
     journal fails, and with 70 after an unexpected exception.
+
+    The caller may disable garbage collection to start faster. The node and its workers enable it once they run.
     """
     if config.removed_file.exists():
         log.critical("n%d %s", config.node, config.removed_file.read_text() or REMOVED)

@@ -1,8 +1,8 @@
 """Runs a cluster of real node processes, which tests can kill and stop.
 
-Each node is `python -m nodes serve --config FILE`. It dies with this process and logs to `DIRECTORY/nodes/nK/log`. Like
-`up`, a thread restarts dead nodes after `restart_s`. It records exits that no test caused in `crashes`, which must
-stay empty. After `mark_removed`, a node may exit with EXIT_NOT_A_MEMBER and stays down.
+Each node is `python -m nodes serve --config FILE`. It dies with this process and logs to `DIRECTORY/nodes/nK/log`. A
+thread restarts dead nodes after `restart_s`. It records exits that no test caused in `crashes`, which must stay empty.
+After `mark_removed`, a node may exit with EXIT_NOT_A_MEMBER and stays down.
 
 *Invariant*: signals go only to processes that were started here, by pid.
 """
@@ -46,6 +46,7 @@ ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
 REQUEST_S = 60.0
 STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
+STAYS_DOWN_S = 1.0  # longer than under `up`, or the quick return of a single node could hide a failover that is slow
 # A busy machine may stall a node for longer than the default, and the election would abort a test's transactions.
 # A killed leader is still replaced at once, because its connections break.
 LONG_ELECTION_TIMEOUT = {"election_timeout_ms": 5_000}
@@ -104,7 +105,7 @@ class LocalCluster:
         shards: int = 6,
         replicas: int = 3,
         *,
-        restart_s: float | None = 1.0,
+        restart_s: float | None = STAYS_DOWN_S,
         code: Path = ROOT,
         wrapper: Sequence[str] = (),
         constants: Mapping[str, int] | None = None,

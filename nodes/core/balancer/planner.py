@@ -234,6 +234,16 @@ def _weight(group: GroupState) -> int:
     return max(group.used_bytes, MIN_WEIGHT) if group.shard else 1
 
 
+def _recent_departures(membership: ClusterMembership) -> set[tuple[str, int]]:
+    """Returns each (group, source) of the moves that have ended since the oldest running move began, among the last
+    ENDED_KEPT. The shares are not final before that move has ended, so it is too early to copy these groups back.
+    """
+    if not membership.moves:
+        return set()
+    since_ms = min([move.begun_ms for move in membership.moves])
+    return {(move.group, move.source) for move in membership.ended_moves if move.ended_ms >= since_ms}
+
+
 class Planner:
     """Applies the rules to one state. A group's leader is taken to be its first voter, so that elections and the
     handovers of operators cause no moves."""
@@ -255,6 +265,7 @@ class Planner:
         # These groups can be balanced, because all their replicas are available.
         self._shards = [group for group in healthy if group.shard]
         self._system = [group for group in healthy if not group.shard]
+        self._just_left = _recent_departures(state.membership)
         # These totals are by node, and count the running moves as if they had ended.
         self._bytes: Counter[int] = Counter()
         self._system_replicas: Counter[int] = Counter()
@@ -430,29 +441,18 @@ class Planner:
         the replica that closes most of the gap, and then one that needs no handover.
         """
         constraints = self._constraints
-        just_left = self._just_left(target)
         fitting = [
             group
             for group in held
             if MIN_GAP * _weight(group) <= gap
             and target not in group.voters
-            and group.name not in just_left
+            and (group.name, target) not in self._just_left
             and constraints.crowding(group, source, target) <= constraints.crowding(group, source, source)
             and not constraints.copy_obstacle(group)
             and self._may_fill(source, target, group.used_bytes)
         ]
         fitting.sort(key=lambda group: (abs(gap - 2 * _weight(group)), group.voters[0] == source))
         return fitting[0] if fitting else None
-
-    def _just_left(self, node: int) -> set[str]:
-        """Returns the groups that have left `node` since the oldest running move began. The shares are not final before
-        that has ended, so it is too early to copy them back.
-        """
-        membership = self._state.membership
-        if not membership.moves:
-            return set()
-        since_ms = min([move.begun_ms for move in membership.moves])
-        return {move.group for move in membership.ended_moves if move.source == node and move.ended_ms >= since_ms}
 
     def _imbalance(self, moved: GroupState, source: int, target: int) -> str:
         """Returns the reason of a move that evens out replicas, for operators."""

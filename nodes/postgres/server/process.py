@@ -37,6 +37,7 @@ from nodes.postgres.client.connection import SUPERUSER, shrink_abandoned
 from nodes.postgres.server.confinement import confine
 from nodes.postgres.server.installation import BUILD, PostgresStartError, installation
 from txstore.protocol.statistics_views import FIGURE_PARTS
+from txstore.version import VERSION
 
 SETUP = Path(__file__).parents[1] / "setup"
 # The files of SETUP get these values in psql's notation for variables, as in :'extensions'.
@@ -172,8 +173,9 @@ class PostgresServer:
     def _template(self) -> Path:
         """Returns an archive of a prepared data directory. The first node on a machine makes it."""
         server = self._programs / "postgres"
-        # The same program may be pinned with another ICU, whose version the template records.
-        made_from = f"{server.stat().st_size} {BUILD.digest} {_setup_script()}"
+        # The same program may be pinned with another ICU, whose version the template records. Another release may
+        # prepare the directory in another way.
+        made_from = f"{VERSION} {server.stat().st_size} {BUILD.digest} {_setup_script()}"
         path = self._shared / f"template-{hashlib.sha256(made_from.encode()).hexdigest()[:16]}.tar"
         with (self._shared / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -26,7 +26,7 @@ from tests.e2e.faults import clients, node_faults
 from tests.e2e.faults.observer import IN_DOUBT_MAX_MS, Collector, Observer
 from tests.e2e.faults.shared_state import SharedState
 from tests.support import audit, bank
-from tests.support.cluster import LocalCluster, NotReady, keep_on_failure
+from tests.support.cluster import STAYS_DOWN_S, LocalCluster, NotReady, keep_on_failure
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
@@ -40,7 +40,6 @@ MEDIAN_S = 1.5
 DRAIN_S = clients.RESOLVE_S + 15
 QUIET_S = 1.0
 COOLDOWN_S = 0.7
-STAYS_DOWN_S = 1.0  # longer than under `up`, or the quick return of a single node could hide a failover that is slow
 
 
 @dataclass

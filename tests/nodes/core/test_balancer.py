@@ -87,6 +87,7 @@ class Model:
             assert len(moves) <= self.membership.settings.max_moves
             done.append(rng.choice(moves))
             self.finish(done[-1])
+            self.clock_ms += 1  # some rules ask which of two moves came first
             placement = tuple(group.voters for group in self.groups.values())
             assert placement not in seen, [(each.group, each.voters, each.reason) for each in done[-4:]]
             seen.add(placement)
@@ -172,8 +173,17 @@ def test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(s
 
 
 def test_a_replica_is_not_copied_back_while_older_moves_still_run() -> None:
-    """s1 leaves n1. Then a large shard can leave n1 too, which opens a gap of the size of s1."""
-    test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(951738706, 122)
+    model = Model(shards=2)
+    model.add(4)
+    model.configure(max_moves=6)
+    for name, size in ("s1", 50), ("s2", 900):
+        model.change(name, used_bytes=size * MIB)
+        model.order(MoveReplica(name, 1, 4))
+    small, large = model.membership.moves
+    model.finish(small)
+    assert [move for move in model.plan() if model.groups[move.group].shard] == [large]
+    model.settle()
+    assert 1 in model.groups["s1"].voters, "the empty n1 gets it in the end"
 
 
 def test_nothing_moves_between_nearly_equal_nodes_that_are_far_from_the_mean() -> None:
