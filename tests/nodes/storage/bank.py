@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.engine import Watermarks
-from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Ddl, Fragment, Image, TableDef
+from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Ddl, Fragment, Image, ShardRows, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 
 ACCOUNTS = TableDef(
@@ -67,6 +67,11 @@ def with_accounts(engine: SqliteEngine, *accounts: tuple[int, int], at: int = 10
     engine.advance(2, 1)
     engine.commit()
     return engine
+
+
+def without_estimates(answers: list[ShardRows]) -> list[ShardRows]:
+    """Returns the answers with `scanned` as 0. That estimate for the statistics varies between runs of a statement."""
+    return [ShardRows(answer.rows, answer.row_count) for answer in answers]
 
 
 def rows_now(engine: SqliteEngine) -> list[list[Any]]:

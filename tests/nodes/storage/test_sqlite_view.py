@@ -13,7 +13,7 @@ from nodes.sql.ddl.planner import catalog_fragments
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, FeedPart, FeedScan, Fragment, Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
-from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, writes
+from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, without_estimates, writes
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.support.embedded_postgres import Schema
 from txstore.errors import StoreError
@@ -55,8 +55,7 @@ def summary(found: Evaluation) -> str:
     if found.error is not None:
         return repr(found.error)
     images = sorted(found.images, key=lambda image: repr((image.old_key, image.row)))
-    # `scanned` is left out, because it estimates the work, and the two work differently.
-    return repr(([(answer.rows, answer.row_count) for answer in found.rows], images))
+    return repr((without_estimates(found.rows), images))
 
 
 @pytest.mark.fuzz
@@ -91,7 +90,7 @@ def compare_snapshots(pair: EngineAndView, fragments: list[Fragment]) -> None:
             answers = []
             for evaluator in (pair.engine, pair.view):
                 try:
-                    answers.append(repr(evaluator.read(fragment, ts)))
+                    answers.append(repr(without_estimates([evaluator.read(fragment, ts)])))
                 except StoreError as error:
                     answers.append(repr(error.info))
             assert answers[0] == answers[1], fragment.snapshot_sql

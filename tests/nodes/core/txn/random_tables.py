@@ -11,7 +11,7 @@ from nodes.core.locks import JOIN, MODES, Resource
 from nodes.core.txn.participant.lock_planning import image_locks, locks_to_acquire
 from nodes.sql.schema import Fragment, Image
 from tests.nodes.core.txn.sql_shard import SqlShard
-from tests.nodes.storage.bank import apply
+from tests.nodes.storage.bank import apply, without_estimates
 from tests.sim.workloads.random_sql import SqlGenerator, Table, draw_table
 from txstore.errors import StoreError
 
@@ -51,7 +51,8 @@ class RandomTable:
     def evaluate(self, sql: str) -> StatementResult:
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
-        result = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
+        images = [(image.old_key, image.row) for image in found.images]
+        result = repr(found.error or (without_estimates(found.rows), images))
         planned = dict(locks_to_acquire({}, planned_modes(fragment), {}))
         return StatementResult(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
 
@@ -59,7 +60,7 @@ class RandomTable:
         if fragment.writes:
             return ""
         try:
-            return repr(self.engine.read(fragment, self.ts))
+            return repr(without_estimates([self.engine.read(fragment, self.ts)]))
         except StoreError as error:
             return repr(error.info)
 

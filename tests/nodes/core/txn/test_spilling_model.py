@@ -13,6 +13,7 @@ from nodes.core.txn.messages import Finish, Outcome, StepResponse
 from nodes.core.txn.participant import spilling
 from tests.nodes.core.txn.fakes import new_id, step_of
 from tests.nodes.core.txn.sql_shard import SqlShard
+from tests.nodes.storage.bank import without_estimates
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 
 
@@ -34,6 +35,7 @@ class ShardPair:
         spilled, in_memory = [shard.host.take_sent(StepResponse) for shard in self.shards]
         for response in spilled + in_memory:
             response.may_spill = False  # this announces the very difference between the shards
+            response.rows = without_estimates(response.rows)
         assert repr(spilled) == repr(in_memory)
         return in_memory
 

@@ -20,7 +20,7 @@ from nodes.workers.tasks import decode_rows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, select
 from tests.nodes.core.txn.random_tables import RandomTable
 from tests.nodes.core.txn.sql_shard import SqlShard
-from tests.nodes.storage.bank import apply
+from tests.nodes.storage.bank import apply, without_estimates
 from txstore.errors import ErrorInfo, ReplicaStopped
 
 TRANSFER = [Image(2, [1], 10, [1, 70, None])]
@@ -56,7 +56,7 @@ class BufferedShard:
 
 
 def summary(found: Evaluation) -> str:
-    return repr((found.error, found.rows, found.images))
+    return repr((found.error, without_estimates(found.rows), found.images))
 
 
 @pytest.mark.parametrize("tables", [15, pytest.param(60, marks=[pytest.mark.long, pytest.mark.fuzz])])
