@@ -46,11 +46,15 @@ GATEWAY_CODE = 0xFFFF
 NODE_CODE = 0xFFFE
 
 
-class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=299):
-    """Marks a journal as having the formats of 0.5.0. Older code does not know the tag, so it refuses the data."""
+class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=360):
+    """Marks a journal as having the formats of 0.6.0. Older code does not know the tag, so it refuses the data."""
 
 
-class PreviousFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=290):
+class FormatMarker050(msgspec.Struct, array_like=True, frozen=True, tag=299):
+    """Marks a journal of version 0.5.0, which this version opens in place."""
+
+
+class FormatMarker040(msgspec.Struct, array_like=True, frozen=True, tag=290):
     """Marks a journal of version 0.4.0, which this version opens in place."""
 
 
@@ -408,7 +412,7 @@ NodeMessage = (
 )
 Record = (
     raft.Record | paxos.Record | bootstrap.Record | SegmentBoundaries | LogReset | ReplicaRemoved | FormatMarker
-    | PreviousFormatMarker | ObsoleteFormatMarker | RecoveryPoint
+    | FormatMarker050 | FormatMarker040 | ObsoleteFormatMarker | RecoveryPoint
 )  # fmt: skip
 
 LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))

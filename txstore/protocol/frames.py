@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from txstore.errors import BadRequest
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-WIRE_VERSION = 9  # the version of frames, handshake and messages; peers and clients with another one are refused
+WIRE_VERSION = 10  # the version of frames, handshake and messages; peers and clients with another one are refused
 
 LENGTH_BYTES = 4
 # These limit the body of a frame.
