@@ -30,7 +30,12 @@ def start_log(client: Cluster, archive: Archive) -> tuple[Timeline, LogWriter]:
 
 
 def restore_from(
-    client: Cluster, archive: Archive, target: Target = END, new_name: str = "", jobs: ParallelJobs = JOBS
+    client: Cluster,
+    archive: Archive,
+    target: Target = END,
+    new_name: str = "",
+    jobs: ParallelJobs = JOBS,
+    **options: bool,
 ) -> Restored:
     with TargetFinder(archive, target, lambda: client).open(jobs, bool(new_name))[1] as snapshot:
-        return restore(client, snapshot, jobs, target.table, new_name)
+        return restore(client, snapshot, jobs, target.table, new_name, **options)

@@ -279,7 +279,7 @@ def test_what_cannot_come_back_is_named_with_statements_that_add_it(server, admi
 
 
 @pytest.mark.long
-def test_no_trigger_gets_the_function_that_an_interrupted_restore_has_left(server, client, keeper, tmp_path):
+def test_no_trigger_gets_a_function_that_runs_as_another_owner_by_now(server, client, keeper, tmp_path):
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE orders CASCADE")
     client.in_database("shop").execute("ALTER FUNCTION note OWNER TO postgres")
@@ -489,13 +489,15 @@ def test_after_a_whole_restore_the_files_work_and_the_credentials_are_listed(ser
     server.web.manage("shell", "--verbosity", "0", "-c", CERTIFICATES + code)
     server.connect(password="lost with the old hosts").close()
     server.web.manage("cluster", "rotate-token")
-    output = server.web.manage("restore", archive.location, "--cluster", archive.timelines()[0].cluster)
+    output = server.web.manage(
+        "restore", archive.location, "--cluster", archive.timelines()[0].cluster, "--revive-access"
+    )
     with server.connect(password=data_dir.admin_password()) as connection:
         assert connection.execute("SELECT has_function_privilege('public', 'one()', 'EXECUTE')").fetchone() == (True,)
     assert data_dir.api_token() == old_token
     assert f"Log in as admin with the password in {data_dir.admin_password_file}" in output
     assert output.endswith(
-        "later:\n  admin: the token in api-token\n  clerk: password, 1 API token\n"
-        "These applications have valid certificates, which may have been revoked later: app2.\n"
+        "valid:\n  admin: the token in api-token\n  clerk: password, 1 API token\n"
+        "These applications have valid certificates: app2.\n"
     )
     assert not [secret for secret in (token[:8], old_token, data_dir.admin_password()) if secret in output]

@@ -1,4 +1,4 @@
-"""Lets the operator log in after a whole restore, and says which credentials are valid again.
+"""Lets the operator log in after a whole restore, and says which credentials are valid.
 
 A restore replaces the users, so the user `admin` would have the password of the old cluster. That may be lost with the
 old hosts, and the file `admin-password` of every new host would be wrong. So `admin` gets the password of that file.
@@ -38,10 +38,10 @@ def settle(keeps_password: bool) -> list[str]:
             f"({', '.join(map(str, superusers)) or 'it has none'}), or run `{MANAGE} createsuperuser`."
         ]
     elif keeps_password:
-        lines = [f"Log in as {ADMIN_USER} with its password of that time."]
+        lines = [f"Log in as {ADMIN_USER} with its password from the backup."]
     elif not data_dir.admin_password_file.exists():  # a container gets only the secrets that it needs
         lines = [
-            f"Log in as {ADMIN_USER} with its password of that time, and not with the one in this cluster's file "
+            f"Log in as {ADMIN_USER} with its password from the backup, and not with the one in this cluster's file "
             f"{data_dir.admin_password_file.name}. `{MANAGE} changepassword {ADMIN_USER}` sets another one."
         ]
     else:
@@ -55,7 +55,7 @@ def settle(keeps_password: bool) -> list[str]:
         origin = "now has the token of the backup" if has_old_token else "is unchanged"
         lines.append(f"The API token of {ADMIN_USER} is in {data_dir.api_token_file}, which {origin}.")
     follower.catch_up()  # this sends the roles to the nodes
-    return lines + _valid_again(has_new_password, has_old_token)
+    return lines + _valid_credentials(has_new_password, has_old_token)
 
 
 def _give_admin_the_password_of_the_file() -> None:
@@ -64,7 +64,7 @@ def _give_admin_the_password_of_the_file() -> None:
     admin.save()
 
 
-def _valid_again(has_new_password: bool, has_old_token: bool) -> list[str]:
+def _valid_credentials(has_new_password: bool, has_old_token: bool) -> list[str]:
     """Lists the restored credentials by user. The arguments say which ones `admin` has."""
     unexpired = AuthToken.objects.filter(Q(expiry=None) | Q(expiry__gt=timezone.now()))
     tokens = Counter(unexpired.values_list("user", flat=True))
@@ -84,5 +84,5 @@ def _valid_again(has_new_password: bool, has_old_token: bool) -> list[str]:
         if credentials:
             lines.append(f"  {user.username}: {', '.join(credentials)}")
     if not lines:
-        return ["No other credential of that time is valid."]
-    return ["These credentials of that time are valid again, even if they were changed or revoked later:", *lines]
+        return ["No other credential is valid."]
+    return ["These credentials are valid:", *lines]

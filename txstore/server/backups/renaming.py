@@ -23,7 +23,7 @@ from txstore.server.backups.grants import SavedRoles
 
 MAX_NAME_BYTES = 63
 _MAX_STEM_BYTES = 40  # a generated name is cut to this length, to leave room for an object's id
-_COPIED_KINDS = ("type", "domain", schema.FUNCTION)
+_COPIED_KINDS = (*schema.TYPES, schema.FUNCTION)
 # In a script, a name that may have to change follows one of these keywords.
 _BEFORE_NAME = ("table", "view", "index", "sequence", "on")
 
@@ -41,7 +41,7 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     if "." in new or not 0 < len(new.encode()) <= MAX_NAME_BYTES or new.startswith(schema.RESERVED_PREFIX):
         rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
         raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
-    own = [obj for obj in definitions if obj is table or is_owned(obj, table)]
+    own = [obj for obj in definitions if obj is table or schema.is_owned(obj, table)]
     if new == old:
         return own, [obj for obj in definitions if obj not in own]
     # This loop raises for the first such part, if there is one.
@@ -148,11 +148,6 @@ def _needs_row_type(part: SchemaObject, table: SchemaObject, definitions: list[S
     has_row = (".", "*") in pairwise(token.text for token in lexer.tokenize(part.script))
     called = [obj for obj in definitions if obj.kind == schema.FUNCTION and obj.name in part.needs]
     return part is not table and (has_row or any(table.name in function.needs for function in called))
-
-
-def is_owned(part: SchemaObject, table: SchemaObject) -> bool:
-    """Returns whether the object is an index of the table, or a sequence that belongs to one of its columns."""
-    return schema.is_part(part, table.name) or f"; ALTER SEQUENCE {part.sql_name} OWNED BY " in table.script
 
 
 def short_name(obj: SchemaObject) -> str:

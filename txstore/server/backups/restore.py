@@ -31,18 +31,22 @@ from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement
+from txstore.protocol.roles import STATE_TABLE
 from txstore.protocol.versions import RESTORE_ROWS, SavedRows
 from txstore.protocol.workload import SYSTEM_PREFIX
 from txstore.server.backups import dump, renaming, schema
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database, by_database
 from txstore.server.backups.dependents import Dependents, describe, left_out_of_copy, refuse_captured_calls
-from txstore.server.backups.grants import USERS, Omission, SavedRoles
+from txstore.server.backups.grants import Omission, SavedRoles, present_users
 from txstore.server.backups.guards import Guards
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
+from txstore.server.backups.later import Later, read_later
+from txstore.server.backups.revocations import Revocations
 from txstore.server.backups.schema import PUBLIC_SCHEMA
 from txstore.server.backups.snapshot import Snapshot
 from txstore.server.backups.terminal import one_line, visible_sql
+from txstore.server.backups.users import USERS, StateRow, without_revoked
 
 DUPLICATE_TABLE = "42P07"
 SCHEMA_CHANGE_MS = MAX_TIMEOUT_MS  # a foreign key checks all rows, so only `txn_timeout_ms` limits it
@@ -72,18 +76,38 @@ class Restored(NamedTuple):
     has_users: bool = False
 
 
-def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str = "", new_name: str = "") -> Restored:
+def restore(
+    cluster: Cluster,
+    snapshot: Snapshot,
+    jobs: ParallelJobs,
+    table: str = "",
+    new_name: str = "",
+    revives_access: bool = False,
+) -> Restored:
     """Restores the snapshot into the cluster. Raises BackupError or StoreError.
 
     With a `table`, it restores that table as `new_name`. With only a `new_name`, it restores under that name the one
-    database that the snapshot was made for. With neither, it restores the whole store.
+    database that the snapshot was made for. With neither, it restores the whole store. Access that was taken away
+    after the snapshot stays away, unless it `revives_access`.
     """
+    tables = {obj.name: obj.id for obj in snapshot.definitions if obj.name in (STATE_TABLE, CREDENTIALS_TABLE)}
+    followed = [] if new_name else list(tables.values())
+    later = Later(is_ignored=True) if revives_access else read_later(cluster, snapshot, followed, jobs)
+    revocations = Revocations(snapshot.definitions, later)
     present = by_database(cluster.definitions(TIMEOUT_S))
-    databases = by_database(snapshot.definitions)
-    if table:
-        return _restore_table(cluster, snapshot, jobs, databases[snapshot.database], table, new_name)
+    databases = by_database(revocations.definitions)
     if new_name:
-        return _restore_database(cluster, snapshot, jobs, databases[snapshot.database].renamed(new_name), present)
+        is_same_cluster = dump.cluster_id(cluster) == snapshot.cluster_id
+        roles = SavedRoles(snapshot.state_rows(), present_users(cluster), is_same_cluster, revocations)
+        if table:
+            return _restore_table(cluster, snapshot, jobs, roles, databases[snapshot.database], table, new_name)
+        return _restore_database(
+            cluster, snapshot, jobs, roles, databases[snapshot.database].renamed(new_name), present
+        )
+    state = without_revoked(snapshot.state_rows(), later.newest_rows(tables.get(STATE_TABLE, 0)))
+    replaced = {STATE_TABLE: state, CREDENTIALS_TABLE: later.newest_rows(tables.get(CREDENTIALS_TABLE, 0))}
+    roles = SavedRoles(snapshot.state_rows(), state, True, revocations)
+    omissions = []
     saved = [database for database in databases.values() if database.entry or database.objects]
     system = list(filter(schema.is_system, snapshot.definitions))
     _refuse_conflicts(saved, present, has_users=bool(system))
@@ -101,11 +125,16 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
         parts = [_create_and_fill(cluster, snapshot, jobs, database) for database in saved]
         for database in saved:
             _finish(cluster, database)
-            _grant(cluster, database)
+            granted, lacking = _with_grants([*filter(None, [database.entry]), *database.objects], roles)
+            omissions += lacking
+            entry = granted.pop(0) if database.entry else None
+            _grant(cluster, Database(database.name, entry, granted))
         # The users come last, because none may log in while `postgres` still owns the code of others.
-        _replace_system_rows(cluster, snapshot, system)
-    has_users = any(row[0] == USERS for row in snapshot.state_rows())
-    return Restored(sum(part.tables for part in parts), sum(part.rows for part in parts), has_users=has_users)
+        _replace_system_rows(cluster, snapshot, system, replaced)
+    has_users = any(row[0] == USERS for row in state)
+    return Restored(
+        sum(part.tables for part in parts), sum(part.rows for part in parts), _as_notes(omissions), has_users
+    )
 
 
 def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_users: bool) -> None:
@@ -126,7 +155,13 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
 
 
 def _restore_table(
-    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, table: str, new_name: str
+    cluster: Cluster,
+    snapshot: Snapshot,
+    jobs: ParallelJobs,
+    roles: SavedRoles,
+    saved: Database,
+    table: str,
+    new_name: str,
 ) -> Restored:
     """Restores one table as `new_name`. Only under its own name does it get its grants and its dependents.
 
@@ -135,7 +170,6 @@ def _restore_table(
     table until it is whole (guards.py).
     """
     database = cluster.in_database(saved.name)
-    roles = SavedRoles(cluster, snapshot)
     existing = _objects_in(database)
     living = {obj.name for obj in existing.values() if obj.kind == schema.TABLE and obj.name != table}
     # Another table that this one needs comes with its indexes only if it is missing too.
@@ -286,7 +320,7 @@ def _refusal(database: Cluster, creation: schema.Creation) -> str:
 
 def _with_grants(objects: list[SchemaObject], roles: SavedRoles) -> tuple[list[SchemaObject], list[Omission]]:
     """Returns the objects with the owners and grants that hold again, and what they lack."""
-    tables = [obj for obj in objects if obj.kind == schema.TABLE]
+    owned = schema.tables_of_sequences(objects)
     granted = []
     omissions = []
     for obj in objects:
@@ -294,21 +328,20 @@ def _with_grants(objects: list[SchemaObject], roles: SavedRoles) -> tuple[list[S
         granted.append(with_grants)
         omissions += lacking
         # The sequence of a column changes its owner only together with its table.
-        follows_table = obj.kind == schema.SEQUENCE and any(renaming.is_owned(obj, table) for table in tables)
-        if not follows_table:
+        if obj.id not in owned:
             omissions += roles.lost_owner(obj)
     return granted, omissions
 
 
 def _grantees_note(objects: list[SchemaObject], roles: SavedRoles) -> list[str]:
-    """Names the roles that have grants again, because the operator may have revoked these after the restored time."""
+    """Names the roles that have grants again."""
     grantees = {
         roles.name(grant.grantee)
         for obj in objects
         for grant in obj.privileges.grants
         if grant.grantee != obj.privileges.owner
     }
-    note = f"These roles have their grants of that time: {', '.join(sorted(grantees))}."
+    note = f"These roles have their grants again: {', '.join(sorted(grantees))}."
     return [one_line(note)] if grantees else []
 
 
@@ -344,7 +377,12 @@ def _create_beside(
 
 
 def _restore_database(
-    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, present: dict[str, Database]
+    cluster: Cluster,
+    snapshot: Snapshot,
+    jobs: ParallelJobs,
+    roles: SavedRoles,
+    saved: Database,
+    present: dict[str, Database],
 ) -> Restored:
     """Restores one database under the name of `saved`, with its owners and grants.
 
@@ -355,7 +393,6 @@ def _restore_database(
     if saved.name in present:
         raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
     assert saved.entry is not None, "a database that a restore can create has an entry"
-    roles = SavedRoles(cluster, snapshot)
     namespaces = {database.namespace for database in cluster.databases(timeout=TIMEOUT_S)}
     closed_because = ""
     if saved.entry.namespace in namespaces or not roles.is_same_cluster:
@@ -550,8 +587,10 @@ def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], j
     jobs.run("comparing", compare, tables)
 
 
-def _replace_system_rows(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> None:
-    """Replaces the rows of the system tables, and sets their sequences.
+def _replace_system_rows(
+    cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], replaced: dict[str, list[StateRow]]
+) -> None:
+    """Replaces the rows of the system tables, and sets their sequences. Some get the `replaced` rows, by name.
 
     The servers are using these tables, so one transaction replaces all their rows. The cluster keeps its certificate
     authority, so it also keeps the certificates that it has recorded, and a revoked one stays revoked.
@@ -563,7 +602,8 @@ def _replace_system_rows(cluster: Cluster, snapshot: Snapshot, objects: list[Sch
         for table, layout in zip(tables, layouts, strict=True):
             certificates = list(txn.query(READ_CREDENTIALS)) if table.name == CREDENTIALS_TABLE else []
             txn.execute(f"DELETE FROM {table.sql_name}")
-            for batch in batches(layout, snapshot.records(table.id), 0, BATCH_ROWS):
+            rows = replaced.get(table.name) or snapshot.rows(table.id)
+            for batch in batches(layout, snapshot.records(table.id, rows), 0, BATCH_ROWS):
                 txn.submit(batch.statements())
             for certificate in certificates:
                 txn.execute(SAVE_CREDENTIAL, list(certificate))

@@ -36,7 +36,9 @@ VIEW = "view"
 AGGREGATE = "aggregate"
 SCHEMA = "schema"
 EXTENSION = "extension"
+DATABASE = "database"
 ROUTINES = (FUNCTION, PROCEDURE, AGGREGATE)
+TYPES = ("type", "domain")
 
 PUBLIC_SCHEMA = "public."  # the name of that schema in the catalog
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
@@ -106,6 +108,23 @@ def is_part(obj: SchemaObject, table: str) -> bool:
     if obj.kind == SEQUENCE:  # in older backups, its `needs` may list its schema before the table
         return table in obj.needs
     return obj.kind in (INDEX, PRIMARY_KEY) and obj.needs[:1] == [table]
+
+
+def is_owned(part: SchemaObject, table: SchemaObject) -> bool:
+    """Returns whether the object is an index of the table, or a sequence that belongs to one of its columns."""
+    return is_part(part, table.name) or f"; ALTER SEQUENCE {part.sql_name} OWNED BY " in table.script
+
+
+def tables_of_sequences(definitions: list[SchemaObject]) -> dict[int, SchemaObject]:
+    """Maps the id of each sequence that belongs to a column to its table, whose owner it must have."""
+    by_name = {obj.name: obj for obj in definitions}
+    related = [(obj, by_name[name]) for obj in definitions for name in obj.needs if name in by_name]
+    return {
+        part.id: table
+        for pair in related
+        for part, table in (pair, pair[::-1])
+        if (part.kind, table.kind) == (SEQUENCE, TABLE) and is_owned(part, table)
+    }
 
 
 def is_materialized(obj: SchemaObject) -> bool:

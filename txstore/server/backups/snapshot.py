@@ -57,7 +57,7 @@ def replay(
                 catalog = _replay(db, inventory, ts, jobs, table, database)
         except sqlite3.Error as error:
             raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
-        yield Snapshot(ts, inventory.timeline.cluster, database or DEFAULT_DATABASE, catalog, path)
+        yield Snapshot(ts, inventory, database or DEFAULT_DATABASE, catalog, path)
 
 
 def _replay(
@@ -112,26 +112,36 @@ class Snapshot:
     """
 
     def __init__(
-        self, ts: int, cluster_id: str, database: str, catalog: dict[int, DefinitionVersion], path: Path
+        self, ts: int, inventory: Inventory, database: str, catalog: dict[int, DefinitionVersion], path: Path
     ) -> None:
         self.ts = ts
-        self.cluster_id = cluster_id
+        self.inventory = inventory
+        self.cluster_id = inventory.timeline.cluster
         self.database = database
         self.definitions = [version.object for version in catalog.values()]
         self._catalog = catalog
         self._path = path
 
-    def records(self, table: int) -> Iterator[Record]:
-        """Yields the table's rows, sorted by their keys. Their values are PostgreSQL's texts."""
+    def versions(self, id: int) -> Iterator[RowVersion]:
+        """Yields the rows of a table or a sequence as they are stored, sorted by their keys."""
+        with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
+            for key, row in db.execute(_ROWS, (id,)):
+                yield RowVersion(id, key, self.ts, msgspec.msgpack.decode(row))
+
+    def rows(self, id: int) -> Iterator[list[str | None]]:
+        """Yields the values of `versions`, which are PostgreSQL's texts."""
+        return (row.values for row in self.versions(id) if row.values is not None)
+
+    def records(self, table: int, rows: Iterable[list[str | None]]) -> Iterator[Record]:
+        """Gives the values of stored rows the names of the table's columns."""
         columns = self._catalog[table].columns
         names = self.column_names(table)
-        for number, values in enumerate(self._rows(table), 1):
+        for number, values in enumerate(rows, 1):
             yield from_dict(number, dict(zip(names, _values_of(columns, values), strict=True)))
 
-    def state_rows(self) -> Iterator[list[str | None]]:
-        """Yields the rows of the table in which the servers keep the users, if there is one."""
-        for table in [obj for obj in self.definitions if obj.name == STATE_TABLE]:
-            yield from (_values_of(self._catalog[table.id].columns, values) for values in self._rows(table.id))
+    def state_rows(self) -> list[list[str | None]]:
+        """Returns the rows of the table in which the servers keep the users, if there is one."""
+        return [row for obj in self.definitions if obj.name == STATE_TABLE for row in self.rows(obj.id)]
 
     def column_names(self, table: int) -> list[str]:
         return [column.name for column in self._catalog[table].columns]
@@ -149,7 +159,7 @@ class Snapshot:
     def sequence(self, id: int) -> tuple[int, bool]:
         """Returns the arguments of `setval` for a sequence: its last value, and whether that has been used."""
         # A sequence that has no row yet has the missing values of its columns.
-        last_value, is_called = next(self._rows(id), [column.missing_value for column in self._catalog[id].columns])
+        last_value, is_called = next(self.rows(id), [column.missing_value for column in self._catalog[id].columns])
         return int(str(last_value)), is_called == "1"
 
     def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
@@ -161,13 +171,8 @@ class Snapshot:
         restored = msgspec.structs.replace(
             restored, columns=[column for column in restored.columns if column.name in names]
         )
-        saved = (_as_json(self._catalog[table].columns, values) for values in self._rows(table))
+        saved = (_as_json(self._catalog[table].columns, values) for values in self.rows(table))
         return digest(_read_back(cluster, restored, progress)) == digest(saved)
-
-    def _rows(self, id: int) -> Iterator[list[str | None]]:
-        with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
-            for _, row in db.execute(_ROWS, (id,)):
-                yield msgspec.msgpack.decode(row)
 
 
 def _read_back(cluster: Cluster, table: DefinitionVersion, progress: Progress) -> Iterator[bytes]:

@@ -54,6 +54,11 @@ class Command(BaseCommand):
         parser.add_argument("--cluster", default="", metavar="ID", help="choose among several clusters in the archive")
         parser.add_argument("--keep-password", action="store_true", help="leave admin the password of the backup")
         parser.add_argument(
+            "--revive-access",
+            action="store_true",
+            help="also bring back the grants, owners, users, passwords and tokens that were taken away later",
+        )
+        parser.add_argument(
             "--for-recovery",
             action="store_true",
             help="leave the report of lost commits and the audit entry to `recover`",
@@ -77,6 +82,7 @@ class Command(BaseCommand):
             if action == "restore" and not options["for_recovery"]:
                 names = {"--database": target.database, "--table": target.table, "--as": new_name}
                 words = ["restore", *(f"{option} {name}" for option, name in names.items() if name)]
+                words += ["--revive-access"] if options["revive_access"] else []
                 audit.record_command(" ".join(words), outcome, message)
                 shared_log.catch_up()
 
@@ -86,9 +92,7 @@ class Command(BaseCommand):
                 self._list(finder, target, options["since"], options["limit"])
                 return
             with bulk.jobs_with_progress(jobs) as runner:
-                summary = _restore(
-                    finder, runner, target.table, new_name, drill, options["keep_password"], options["for_recovery"]
-                )
+                summary = _restore(finder, runner, target.table, new_name, drill, options)
         except IncompleteRestore as error:
             record(TxnOutcome.UNKNOWN, "has failed, and may have left a part of the backup")
             raise CommandError(f"{failed}: {error}.") from error
@@ -155,8 +159,7 @@ def _restore(
     table: str,
     new_name: str,
     is_drill: bool,
-    keeps_password: bool,
-    is_for_recovery: bool,
+    options: dict[str, Any],
 ) -> str:
     """Restores the target, and compares the restored rows with the source. Returns the summary for the user.
 
@@ -165,11 +168,11 @@ def _restore(
     start = time.monotonic()
     source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
-        loss = "" if is_drill or new_name or is_for_recovery else f"\n{finder.describe_loss(snapshot)}"
-        restored = restore(cluster, snapshot, jobs, table, new_name)
+        loss = "" if is_drill or new_name or options["for_recovery"] else f"\n{finder.describe_loss(snapshot)}"
+        restored = restore(cluster, snapshot, jobs, table, new_name, options["revive_access"])
     what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
-    notes = _login_notes(keeps_password) if restored.has_users and not is_drill else restored.notes
+    notes = [*restored.notes, *(_login_notes(options["keep_password"]) if restored.has_users and not is_drill else ())]
     return "\n".join([bulk.summary("Restored and compared", restored.rows, where, start) + loss, *notes])
 
 
@@ -179,7 +182,7 @@ def _login_notes(keeps_password: bool) -> list[str]:
         return logins.settle(keeps_password) + _certificate_notes()
     except (StoreError, DatabaseError, OSError) as error:
         return [
-            f"The users of that time are back, but this host could not check their credentials: {error}.",
+            f"The users are back, but this host could not check their credentials: {error}.",
             f"If the file admin-password does not work, set its password with `{MANAGE} changepassword admin`.",
         ]
 
@@ -191,7 +194,7 @@ def _certificate_notes() -> list[str]:
         for record in credentials.listed(store.cluster())
         if record.role == CredentialRole.APPLICATION and not record.is_revoked and record.expires > timezone.now()
     }
-    note = f"These applications have valid certificates, which may have been revoked later: {', '.join(sorted(names))}."
+    note = f"These applications have valid certificates: {', '.join(sorted(names))}."
     return [note] if names else []
 
 

@@ -1,0 +1,91 @@
+"""Finds out what has happened to definitions and users after the moment of a snapshot.
+
+A restore must not bring back access that was taken away later (revocations.py, users.py). The later files of the
+archive tell that. If the cluster that has made them still runs, it tells the rest.
+"""
+
+import logging
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+
+from txstore.client import Cluster
+from txstore.errors import SnapshotTooOld
+from txstore.protocol.versions import DefinitionVersion, RowVersion, VersionScan
+from txstore.server.backups import dump
+from txstore.server.backups.archive import BackupError, Segment, Span, Timeline
+from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.snapshot import Snapshot
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass
+class Later:
+    """Holds what is known of the time after a snapshot. If that `is_ignored`, nothing counts as having happened.
+
+    `definitions` may have gaps, but they list all objects that existed at the timestamp `listed_at`. `rows` has the
+    newest known rows of some tables, by the id of the table and the key of the row.
+    """
+
+    definitions: list[DefinitionVersion] = field(default_factory=list)
+    listed_at: int = 0
+    is_ignored: bool = False
+    rows: dict[int, dict[bytes, RowVersion]] = field(default_factory=dict)
+
+    def newest_rows(self, table: int) -> list[list[str | None]]:
+        return [row.values for row in self.rows.get(table, {}).values() if row.values is not None]
+
+    def add(self, span: Span, definitions: list[DefinitionVersion], rows: list[RowVersion]) -> None:
+        """Adds a full backup or a segment of the log. They must come in the order of their ends."""
+        self.definitions += definitions
+        if not span.after:
+            self.listed_at = span.until
+            self.rows = {table: {} for table in self.rows}
+        for row in sorted(rows, key=lambda row: row.ts):
+            if row.table in self.rows:
+                self.rows[row.table][row.key] = row
+
+
+def read_later(cluster: Cluster, snapshot: Snapshot, tables: Collection[int], jobs: ParallelJobs) -> Later:
+    """Reads all later definitions, and the newest rows of the `tables`. Raises StoreError or OSError."""
+    inventory = snapshot.inventory
+    later = Later(rows={id: {row.key: row for row in snapshot.versions(id)} for id in tables})
+    spans = [Span(0, ts) for ts in inventory.full_backups] + inventory.log
+    spans = sorted([span for span in spans if span.until > snapshot.ts], key=lambda span: span.until)
+    jobs.show("looking for later revocations", 0)
+    while spans:
+        read = 0
+        try:
+            for segment in inventory.timeline.read_all([span.file for span in spans], Segment):
+                later.add(spans[read], segment.definitions, list(_rows_in(inventory.timeline, segment, tables)))
+                read += 1
+        except BackupError as error:  # a damaged file must not keep an earlier time from being restored
+            logger.warning("%s. If access was taken away in that file, it may come back", error)
+        spans = spans[read + 1 :]
+    if dump.cluster_id(cluster) == snapshot.cluster_id:
+        _add_present(later, cluster, inventory.end)
+    later.definitions = [version for version in later.definitions if version.ts > snapshot.ts]
+    return later
+
+
+def _rows_in(timeline: Timeline, segment: Segment, tables: Collection[int]) -> Iterator[RowVersion]:
+    """Yields the rows that a full backup or a segment has of these tables."""
+    yield from (row for row in segment.rows if row.table in tables)
+    for file, ids in segment.row_files.items():
+        if not set(ids).isdisjoint(tables):
+            yield from (row for row in timeline.read(file, list[RowVersion]) if row.table in tables)
+
+
+def _add_present(later: Later, cluster: Cluster, after: int) -> None:
+    """Adds the present state of the running cluster, and the definitions since `after` as far as it still has them."""
+    now, definitions = dump.read_definitions(cluster, 0, 0)
+    while after < now:
+        try:
+            later.definitions += dump.read_definitions(cluster, after, now)[1]
+            break
+        except SnapshotTooOld:
+            after = (after + now + 1) // 2
+    tables = [version.object.id for version in definitions if version.object.id in later.rows]
+    scans = [VersionScan(shard, 0, now, tables) for shard in (dump.data_shards(cluster) if tables else ())]
+    rows = [row for scan in scans for page in dump.pages(cluster, scan) for row in page.rows]
+    later.add(Span(0, now), definitions, rows)
