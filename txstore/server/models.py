@@ -156,6 +156,19 @@ class EndedSession(models.Model):
         return f"session {self.pk}"
 
 
+class SentForms(models.Model):
+    """Remembers the forms that one user has sent last (txstore/server/web/sent_forms.py)."""
+
+    user = models.BigIntegerField(primary_key=True)
+    digests = models.JSONField(default=list)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"the forms of user {self.pk}"
+
+
 class ReplicaState(models.Model):
     """Says which version of the shared rows this host's database has (txstore/server/state/replica.py).
 

@@ -31,6 +31,7 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "txstore.SqlPassword": {"secret": "encrypted"},
     "txstore.RoleOptions": {},
     "txstore.EndedSession": {},
+    "txstore.SentForms": {},
     "txstore.ServiceInstance": {"local": ["passed_at", "failure"], "local_depends_on": ["address", "kind", "path"]},
     "databases.Database": {"secret": "password_encrypted"},
     "django_celery_beat.PeriodicTask": {"local": ["last_run_at", "total_run_count", "date_changed"]},
