@@ -17,7 +17,7 @@ PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durati
 # `make test` needs none of these packages. libfaketime sets wrong clocks, and systemd checks the unit.
 SYSTEM_PACKAGES := chromium-headless-shell fonts-dejavu-core libfaketime prometheus nginx-light haproxy systemd
 # These compile the nodes, and run the peer of the benchmarks.
-BENCH_PACKAGES := gcc python3-dev postgresql-15
+BENCH_PACKAGES := gcc libc6-dev postgresql-15
 CONTAINER_PACKAGES := podman runc netavark aardvark-dns iptables debootstrap
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 HOSTS_PACKAGES := iproute2 nftables tcpdump e2fsprogs
@@ -222,9 +222,9 @@ test-tools: venv
 	@$(PYTHON) -m nodes install-postgres
 	@$(PYTHON) -m tests.support.programs
 
-PIN := .venv/bin/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --custom-compile-command "make pins"
+PIN := .venv/bin/uv pip compile --quiet --universal --python-version $(file <.python-version) --generate-hashes --custom-compile-command "make pins"
 pins: venv
-	@$(PYTHON) -m pip install --quiet --disable-pip-version-check uv==0.14.0
+	@$(PYTHON) -m pip install --quiet --disable-pip-version-check uv==0.14.1
 	$(PIN) pyproject.toml --all-extras --output-file requirements.txt $(ARGS)
 	$(PIN) --group test --constraints requirements.txt --output-file tests/requirements.txt $(ARGS)
 	$(PIN) --group docs --output-file docs/requirements.txt $(ARGS)

@@ -84,7 +84,7 @@ class SqlClient:
                     cursor = self.connection.execute(DEBIT if account == source else CREDIT, parameters)
                     if cursor.rowcount != 1:
                         raise RuntimeError(f"account {account} was not there or empty")
-        except (SerializationFailure, DeadlockDetected):
+        except SerializationFailure, DeadlockDetected:
             return False
         return True
 

@@ -74,7 +74,7 @@ class WebProcess:
         try:
             with urlopen(f"http://{HOST}:{self.port}/healthz", timeout=2) as response:
                 return bool(response.status == 200)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return False
 
 
@@ -169,7 +169,7 @@ class RestClient:
             self.connection.request("POST", self.path, json.dumps(self._body()), self.headers)
             response = self.connection.getresponse()
             text = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self.connection.close()  # or it would refuse every further request, and hide the cause
             raise
         if response.status != 200:

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from django.conf import settings
 from django.utils.module_loading import import_string
@@ -40,10 +40,9 @@ _last: dict[str, Any] | None = None
 _answered_at = time.monotonic()
 _is_own_node_up = True
 _pair: tuple[int, int] | None = None  # the two rows that the next canary writes
-Result = TypeVar("Result")
 
 
-class CachedCall(Generic[Result]):
+class CachedCall[Result]:
     """Shares the result of a slow function, `make`, between threads.
 
     One thread at a time calls it, and the others wait for its result.

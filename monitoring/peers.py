@@ -52,7 +52,7 @@ class Note:
         try:
             # If another host has written since the read, the UPDATE misses its one row, or the INSERT violates the key.
             submit([write], _CREATE)
-        except (ConstraintViolation, ExpectationFailed):
+        except ConstraintViolation, ExpectationFailed:
             return False
         return True
 

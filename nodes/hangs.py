@@ -81,7 +81,7 @@ class HangDetector:
                 self._reset()
             else:
                 self._count(step_s, is_stopped)
-        except (psutil.Error, OSError):  # the process or one of its threads has just ended
+        except psutil.Error, OSError:  # the process or one of its threads has just ended
             return None
         if self._stopped_s >= STOPPED_S:
             return Hang.STOPPED

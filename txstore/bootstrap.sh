@@ -5,12 +5,14 @@
 #   bootstrap.sh venv FILE         the above, then .venv with the packages that FILE pins
 #   bootstrap.sh packages NAME...  install Debian packages as root, or list the missing ones
 #
-# The script prefers SYSTEM_PYTHON, and otherwise takes the first suitable Python on the PATH. A distribution builds
-# its Python with profile-guided optimization, which makes it a tenth faster than most local builds.
+# The script takes SYSTEM_PYTHON if that is set and suitable. Otherwise it prefers the version in .python-version, for
+# which all packages have wheels, to a newer one.
 #
 # If something is missing, the script prints the command that installs it, changes nothing, and exits with 2.
 set -eu
 cd "$(dirname "$0")/.."
+read -r version <.python-version
+is_new="import sys; sys.exit(sys.version_info < (${version%.*}, ${version#*.}))"
 
 needs() {
     echo "$1" >&2
@@ -20,7 +22,7 @@ needs() {
 
 # Prints the first Python that can run all of these lines.
 find_python() {
-    for name in "${SYSTEM_PYTHON:-/usr/bin/python3}" python3 python3.14 python3.13 python3.12 python3.11; do
+    for name in ${SYSTEM_PYTHON:+"$SYSTEM_PYTHON"} "python$version" python3; do
         fits=yes
         for line in "$@"; do
             "$name" -c "$line" 2>/dev/null || fits=no
@@ -30,12 +32,11 @@ find_python() {
 }
 
 check_python() {
-    is_new='import sys; sys.exit(sys.version_info < (3, 11))'
     # Debian ships the module venv without what it needs to put pip into a new environment.
     python=$(find_python "$is_new" 'import venv, ensurepip')
     [ -z "$python" ] || return 0
     python=$(find_python "$is_new")
-    [ -n "$python" ] || needs "txstore needs Python 3.11 or newer." "apt-get install python3 python3-venv"
+    [ -n "$python" ] || needs "txstore needs Python $version or newer." "apt-get install python$version-venv"
     needs "txstore needs the venv module of $python." "apt-get install python3-venv"
 }
 
@@ -46,8 +47,8 @@ wanted_state() {
 
 make_venv() {
     check_python
-    # An environment that was moved, or whose Python is gone, does not run: it is made anew.
-    if ! .venv/bin/python -c 'import pip' 2>/dev/null; then
+    # An environment is made anew if it was moved, or if its Python is gone or too old.
+    if ! .venv/bin/python -c "import pip; $is_new" 2>/dev/null; then
         echo "Making .venv with $("$python" -V)"
         "$python" -m venv --clear .venv
     fi

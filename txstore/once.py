@@ -9,13 +9,9 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-Arguments = ParamSpec("Arguments")
-Value = TypeVar("Value")
 
 
-def once(make: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
+def once[**Arguments, Value](make: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
     """Wraps `make`, so that it runs once for each set of arguments, and never in two threads at once."""
     lock = threading.Lock()
     cached = functools.cache(make)

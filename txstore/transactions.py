@@ -25,7 +25,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from types import TracebackType
-from typing import Any, Generic, ParamSpec, TypeVar, overload
+from typing import Any, ParamSpec, TypeVar, overload
 
 from txstore.client import Lock, Transaction
 from txstore.conf import get_cluster
@@ -56,7 +56,7 @@ def require_plain_function(function: Callable[..., Any]) -> None:
         raise TypeError(f"{function.__qualname__} {message} txstore.client.aio")
 
 
-class TransactionDecorator(ABC, Generic[T]):
+class TransactionDecorator[T](ABC):
     """The base class of `transactional`, `distributed_atomic` and `distributed_snapshot`.
 
     An instance works both as a decorator and as a context manager. It is reentrant and thread-safe, because the open
@@ -173,14 +173,14 @@ def _require_scope(name: str) -> TxnScope:
 
 
 @overload
-def transactional(function: Callable[P, T], /) -> Callable[P, T]: ...
+def transactional[**P, T](function: Callable[P, T], /) -> Callable[P, T]: ...
 
 
 @overload
 def transactional(function: None = None, /, *, timeout: float | None = None) -> Transactional: ...
 
 
-def transactional(
+def transactional[**P, T](
     function: Callable[P, T] | None = None, /, *, timeout: float | None = None
 ) -> Callable[P, T] | Transactional:
     """Runs a function or a `with` block in one transaction of the store.
@@ -228,7 +228,7 @@ class Transactional(TransactionDecorator[Transaction]):
         return _new_transaction(self._timeout) if scope is None else _savepoint(scope)
 
 
-def _run(function: Callable[[], T], timeout: float | None) -> T:
+def _run[T](function: Callable[[], T], timeout: float | None) -> T:
     """Runs the function in a new transaction, and retries it after retryable errors."""
     # Each attempt gets a new scope, so only the hooks of the attempt that has committed will run.
     scope: TxnScope | None = None

@@ -39,7 +39,7 @@ def advice_on_statements(selection: Selection, may_read: bool) -> list[Advice]:
 def _table_version(database: str, table: str) -> int | None:
     try:
         return collect.cluster().in_database(database).table(table, LOOK_UP_S).version
-    except (NotFound, BadRequest):  # the table or its database is gone
+    except NotFound, BadRequest:  # the table or its database is gone
         return None
 
 

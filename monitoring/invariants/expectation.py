@@ -31,7 +31,8 @@ def parse(text: str) -> Rows:
 def matches(expected: Rows, rows: Rows) -> bool:
     """Returns whether both have the same values in the same order."""
     return len(expected) == len(rows) and all(
-        len(wanted) == len(row) and all(map(_is_equal, wanted, row)) for wanted, row in zip(expected, rows, strict=True)
+        len(wanted) == len(row) and all(map(_is_equal, wanted, row, strict=False))
+        for wanted, row in zip(expected, rows, strict=True)
     )
 
 

@@ -94,7 +94,7 @@ class RecordingSession:
         if to_operations is not None:
             recorded.operations[:] = to_operations(reply.results)
         elif statements is None:
-            recorded.operations[:] = map(with_result, operations, reply.results)
+            recorded.operations[:] = map(with_result, operations, reply.results, strict=False)
         return reply.results
 
     def interactive(self, work: Callable[[RecordingTxn], Any]) -> None:
@@ -168,5 +168,5 @@ class RecordingTxn:
             for operation in operations
         ]
         results = self._txn.submit([scratch.statement(operation) for operation in operations])
-        self.recorded.operations[start:] = map(with_result, operations, results)
+        self.recorded.operations[start:] = map(with_result, operations, results, strict=False)
         return [operation.value for operation in self.recorded.operations[start:]]

@@ -104,7 +104,7 @@ class Listener:
         for _ in range(ACCEPT_BATCH):
             try:
                 accepted, _ = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno not in _EXHAUSTED:

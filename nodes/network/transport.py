@@ -411,7 +411,7 @@ class Transport(ConnectionOwner):
         try:
             async with asyncio.timeout(self.limits.connect_s):
                 connection = await self._connect(peer)
-        except (OSError, ValueError, OverflowError):  # timeouts and failed lookups are too frequent to log
+        except OSError, ValueError, OverflowError:  # timeouts and failed lookups are too frequent to log
             return False
         return await asyncio.shield(connection.ended)
 

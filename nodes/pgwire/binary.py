@@ -576,7 +576,7 @@ class BinaryCodecs:
         def packed(text: str) -> bytes:
             try:
                 return pack(text)
-            except (ValueError, OverflowError, struct.error):
+            except ValueError, OverflowError, struct.error:
                 advice = "cast it to text, or RESET DateStyle and IntervalStyle"
                 raise NotSupported(f"the binary format of the value {text!r:.60}: {advice}") from None
 

@@ -162,7 +162,7 @@ class TextFormat(_LineFormat):
         return [None if field == null else UTF8.decode(_ESCAPE.sub(_unescaped, field)) for field in fields]
 
 
-def _split_fields(field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
+def _split_fields[AnyStr: (bytes, str)](field: re.Pattern[AnyStr], line: AnyStr) -> list[AnyStr]:
     """Returns the fields of a line in which a delimiter follows each field, even the last."""
     return [match[1] for match in islice(field.finditer(line), MAX_FIELDS)]
 

@@ -418,7 +418,7 @@ def validate(name: str, text: str, settings: SessionSettings) -> str:
             return _date_style(text, settings[name])
         _, validator = _SETTABLE[name]
         return validator(text)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise sql_error("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
     except NotSupported as error:
         raise NotSupported(f"{name} cannot have {error}") from None

@@ -134,5 +134,5 @@ def fits_work_mem(text: str) -> bool:
     units = {**_UNITS_BYTES, "": _KB}
     try:
         return _number(text, units) <= _number(WORK_MEM, units)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return False

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 from msgspec.structs import replace
@@ -39,8 +39,6 @@ MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event lo
 
 MAX_REPORTED_ENTRIES = 10  # see `report_broken`
 MAX_CONNECTIONS = 8  # of one worker, each for another database
-
-T = TypeVar("T")
 
 
 class _WorkerState:
@@ -200,7 +198,7 @@ class _WorkerState:
 process = _WorkerState()
 
 
-def with_database(
+def with_database[T](
     evaluator: Evaluator,
     catalog_ts: int,
     task: Callable[[EmbeddedDatabase], T],

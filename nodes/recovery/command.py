@@ -461,7 +461,7 @@ def _new_start(survivor: Survivor, identity: ClusterIdentity, system: Configurat
 def _ask() -> None:
     try:
         answer = input("Rebuild the cluster? Type yes: ")
-    except (EOFError, KeyboardInterrupt):
+    except EOFError, KeyboardInterrupt:
         answer = ""
     if answer.strip() != "yes":
         raise Refused("The answer was not yes.")

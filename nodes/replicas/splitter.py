@@ -299,6 +299,6 @@ class Splitter:
         voters = (group.node, *[node for node in members.voters if node != group.node])
         try:
             group.reconfigure(replace(members, split=Split(ts, voters)))
-        except (ChangeRefused, NotLeader):
+        except ChangeRefused, NotLeader:
             return  # the next pause tries again
         drain.keep_closed()

@@ -40,7 +40,7 @@ def of_node(driver: Driver, request: NodeCommitsRequest) -> NodeCommitsResponse:
     assert isinstance(machine, Shard | Coordinator), "a commit group is a shard or a coordinator group"
     try:
         commits, cursor = machine.state.commits_before(request.cursor)
-    except (ReplicaStopped, StoreBlocked):
+    except ReplicaStopped, StoreBlocked:
         return NodeCommitsResponse(request.request_id)
     wanted = {ts: ids.to_text(txn) for txn, ts in commits.items() if request.first_ts <= ts <= request.last_ts}
     horizon = machine.state.watermarks.outcome_horizon

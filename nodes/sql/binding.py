@@ -546,7 +546,7 @@ class Binder:
         count = len(texts)
         if self._has_integer_literals and all(is_small_number(text) for text in texts):
             return True
-        if not all(map(has_plain_form, self.plan.parameters[-count:], texts)):
+        if not all(map(has_plain_form, self.plan.parameters[-count:], texts, strict=False)):
             return False
         try:
             values = [read(text) for read, text in zip(self.arguments.readers[-count:], texts, strict=True)]

@@ -68,7 +68,7 @@ def read_position(text: str) -> FeedPosition | None:
         return None
     try:
         key = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{match[4]}=="), type=list) if match[4] else []
-    except (ValueError, TypeError, OverflowError, RecursionError):
+    except ValueError, TypeError, OverflowError, RecursionError:
         raise invalid_position() from None
     if not all(type(value) in (str, bytes, float) or (type(value) is int and value < 1 << 63) for value in key):
         raise invalid_position()

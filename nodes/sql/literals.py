@@ -186,6 +186,6 @@ def _is_json(value: str) -> bool:
         return False
     try:
         msgspec.json.decode(value)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
     return _REFUSED_IN_JSONB.search(value) is None

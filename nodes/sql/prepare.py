@@ -166,7 +166,7 @@ class PlanCache:
         if not binder.takes_literals(values):
             return None
         shape.misses = 0
-        values = list(map(as_parameter, binder.plan.parameters[-len(values) :], values))
+        values = list(map(as_parameter, binder.plan.parameters[-len(values) :], values, strict=False))
         return replace(statement, params=[*statement.params, *values]), binder
 
     def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:

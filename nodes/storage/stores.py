@@ -79,7 +79,7 @@ class SqliteStores:
             os.fsync(directory_fd)
             self._numbers[group] = old_number + 1
             return self.open(group)
-        except (StoreBlocked, OSError):
+        except StoreBlocked, OSError:
             self._numbers[group] = old_number
             for leftover in (path, Path(f"{path}-wal"), Path(f"{path}-shm")):
                 leftover.unlink(missing_ok=True)

@@ -15,7 +15,7 @@ from txstore.protocol.requests import Request
 
 TIMEOUT_MS = 1_500
 
-Actor = Generator[Request | ChangesRequest | int, Any, None]
+Actor = Generator[Request | ChangesRequest | int, Any]
 """Yields a transaction or a question and gets its answer, or yields a time to sleep."""
 
 

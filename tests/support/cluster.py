@@ -22,7 +22,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from nodes.constants import Constants
 from nodes.gateway.base.errors import GatewayCause
@@ -415,11 +415,8 @@ class LocalCluster:
         return not_ready_reason(status, self.shards, self.replicas if caught_up else 0, targets)
 
 
-ClusterT = TypeVar("ClusterT", bound=LocalCluster)
-
-
 @contextlib.contextmanager
-def serving(cluster: ClusterT) -> Iterator[ClusterT]:
+def serving[ClusterT: LocalCluster](cluster: ClusterT) -> Iterator[ClusterT]:
     """Starts the cluster and waits until it is ready. At the end, it asserts that no node exited unexpectedly."""
     try:
         cluster.start_all()

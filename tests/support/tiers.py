@@ -82,7 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, None, None]:
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
     """Adds the implied markers before `-m` selects the tests, and sorts them after pytest-django has."""
     for item in items:
         if item.get_closest_marker("alone"):

@@ -123,7 +123,7 @@ class distributed_snapshot(_MultiDatabaseDecorator):  # noqa: N801 (it is used a
         return consistent_snapshot(self._using)
 
 
-def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
+def retrying_atomic[**P, T](using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
     """Decorates a view or a task like Django's `atomic`, and runs it again if a retry may succeed.
 
         @retrying_atomic  # or @retrying_atomic("alias")
@@ -171,7 +171,7 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
     return decorate
 
 
-def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], function: Callable[[], T]) -> T:
+def _with_retries[T](begin: Callable[[RetryState], AbstractContextManager[None]], function: Callable[[], T]) -> T:
     """Calls the function within the block that `begin` opens, and repeats both while a retry is safe and may help."""
     retry = RetryState()
     deadline = time.monotonic() + RETRY_TIMEOUT_S

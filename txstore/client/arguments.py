@@ -70,7 +70,7 @@ def token(token: int | str) -> int:
     """
     try:
         number = int(token)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         number = -1
     if not 0 <= number < 1 << 63:
         raise BadRequest(f"{token!r:.40} is not a session token; nothing was asked")

@@ -366,7 +366,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
                 lambda n, ms: messages.CancelRequest(n, id), messages.WorkloadResponse, timeout
             )
             cancelled = response.workload
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             if not is_transaction(id):
                 raise
             cancelled = Workload()  # the fence decides, or says that the outcome is unknown

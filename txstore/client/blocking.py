@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from functools import wraps
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, TypeVar
 
 from txstore.client.arguments import AsOf
 from txstore.client.base import BaseCluster
@@ -24,7 +24,6 @@ from txstore.protocol.leases import AsyncLock
 from txstore.protocol.lock_table import Claim, Fence
 from txstore.protocol.requests import PAGE_ROWS, OpenTxnInfo, Reply, Value
 
-P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -91,7 +90,7 @@ class Lock:
         run(self._inner.release())
 
 
-def _blocking_in_txn(
+def _blocking_in_txn[**P, T](
     call: Callable[Concatenate[AsyncTransaction, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Transaction, P], T]:
     """Turns a coroutine method of `AsyncTransaction` into a method of `Transaction`, with the same docstring."""
@@ -156,7 +155,7 @@ class _BlockingCluster(BaseCluster):
     _env = BlockingEnvironment
 
 
-def _blocking(
+def _blocking[**P, T](
     call: Callable[Concatenate[BaseCluster, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Cluster, P], T]:
     """Turns a coroutine method of `BaseCluster` into a method of `Cluster`, with the same docstring."""
@@ -168,7 +167,9 @@ def _blocking(
     return blocking
 
 
-def _blocking_lock(call: Callable[Concatenate[BaseCluster, P], AsyncLock]) -> Callable[Concatenate[Cluster, P], Lock]:
+def _blocking_lock[**P](
+    call: Callable[Concatenate[BaseCluster, P], AsyncLock],
+) -> Callable[Concatenate[Cluster, P], Lock]:
     """Turns a method that returns an `AsyncLock` into one that returns a `Lock`."""
 
     @wraps(call)

@@ -89,7 +89,7 @@ def raise_if_cancelled() -> None:
         raise Cancelled
 
 
-def interruptible(wait: Callable[[], T], interrupt: Callable[[], object]) -> T:
+def interruptible[T](wait: Callable[[], T], interrupt: Callable[[], object]) -> T:
     """Returns `wait()`, or raises Cancelled. The cancelling thread calls `interrupt()` to end the wait early."""
     scope = _current.scope
     return wait() if scope is None else scope.wait(wait, interrupt)

@@ -281,7 +281,7 @@ class ConnectionPool:
             reply = await exchange.run(response_type, until, timed_out)
             self._on_reply(node, connection, reply)
             is_reusable = exchange.is_reusable
-        except (BadRequest, TooLarge, NodeDown):  # nothing was sent
+        except BadRequest, TooLarge, NodeDown:  # nothing was sent
             is_reusable = True
             raise
         except (NotSent, ResponseLost) as error:

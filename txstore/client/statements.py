@@ -106,7 +106,7 @@ def _is_encodable(value: object) -> bool:
     """
     try:
         return are_values([_codec.decode(_codec.encode(value))])
-    except (TypeError, ValueError, OverflowError, RecursionError, FrameError):
+    except TypeError, ValueError, OverflowError, RecursionError, FrameError:
         return False
 
 

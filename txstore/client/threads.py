@@ -16,20 +16,18 @@ import threading
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from txstore import daemons
 from txstore.client.cancellation import interruptible, raise_if_cancelled
 from txstore.client.environment import Address, ClientEnvironment
 from txstore.resolver import resolve
 
-T = TypeVar("T")
-
 _CHUNK_BYTES = 64 << 10
 _PEEK = int(socket.MSG_PEEK | socket.MSG_DONTWAIT)  # combining the flags would cost as much as the system call
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine to completion. It must not await anything that suspends."""
     try:
         coroutine.send(None)

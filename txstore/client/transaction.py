@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from txstore.client.balancer import Candidates
 from txstore.client.exchange import NotSent, Response, ResponseLost
@@ -48,7 +48,6 @@ RESEND_TIMEOUT_S = 2.0
 NOT_OPEN = "25P01"  # the node does not know the transaction, or no longer knows it
 IN_FAILED_TRANSACTION = "25P02"  # a statement failed, so a rollback must come next
 ROLLBACK_TIMEOUT_S = 0.5  # the timeout of the rollback at the end of a block; if that fails, the idle timeout applies
-T = TypeVar("T")
 
 
 class TxnChannel:
@@ -108,7 +107,7 @@ class TxnChannel:
         return reply
 
 
-class _RetryingRequest(Generic[Response]):
+class _RetryingRequest[Response]:
     """Sends one request of a transaction to one node after another, until it is answered.
 
     Unless it `is_repeatable`, it is not sent again once it may have reached the gateway. It leaves a silent node only
@@ -405,7 +404,7 @@ def is_rolled_back(error: StoreError) -> bool:
     return "age" in error.info.detail or (isinstance(error, Conflict) and error.info.retryable)
 
 
-async def run_with_retries(
+async def run_with_retries[T](
     channel: UserChannel, seconds: float, work: Callable[[AsyncTransaction], Awaitable[T]], fence: Fence = ""
 ) -> T:
     """Runs `work` in a transaction, commits, and returns its result. Retries with the same priority while the last

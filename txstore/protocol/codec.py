@@ -6,13 +6,11 @@ and no class names. `frames.py` handles lengths and limits.
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from txstore.protocol.frames import FrameError
-
-Message = TypeVar("Message")
 
 
 def _plain(value: Any) -> Any:
@@ -22,7 +20,7 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"a value of type {type(value).__name__} cannot be sent")
 
 
-class Codec(Generic[Message]):
+class Codec[Message]:
     """Encodes and decodes the messages of one kind of connection. A codec is thread-safe.
 
     `types` is a Struct, a union of tagged Structs, or a list of those.

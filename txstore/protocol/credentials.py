@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.applications import user_of
@@ -51,8 +51,6 @@ PEM_BEGIN = b"-----BEGIN "
 
 _KEY = re.compile(rb"-----BEGIN (?:EC |RSA )?PRIVATE KEY-----[^-]+-----END [A-Z ]+-----")
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +140,7 @@ def _as_file(data: bytes) -> Iterator[str]:
         yield f"/proc/self/fd/{file.fileno()}" if in_memory else file.name
 
 
-class Reloading(Generic[T]):
+class Reloading[T]:
     """Caches what `load` returns, and calls it again when one of the files has changed.
 
     The constructor raises the ValueError or OSError of the first call.
@@ -160,7 +158,7 @@ class Reloading(Generic[T]):
                 with fork_lock:  # one thread loads for all
                     if stat != self._latest[0]:
                         self._latest = (stat, self._load())
-        except (OSError, ValueError):  # a file is being replaced, perhaps by hand
+        except OSError, ValueError:  # a file is being replaced, perhaps by hand
             pass
         return self._latest[1]
 

@@ -6,13 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from docs.examples.local_cluster import addresses_and_secret
 from docs.examples.telecom.numbers import Refused, balance_of, create_tables, port, top_up
 from txstore import AsyncCluster, OutcomeUnknown
-
-Result = TypeVar("Result")
 
 BLUE = "Blue"
 RED = "Red"
@@ -35,7 +32,7 @@ async def set_up(cluster: AsyncCluster) -> None:
     await cluster.execute(f"INSERT INTO telecom_vouchers (code, amount) VALUES {vouchers}")
 
 
-async def with_retries(call: Callable[[], Awaitable[Result]]) -> Result:
+async def with_retries[Result](call: Callable[[], Awaitable[Result]]) -> Result:
     """Retries a call while its outcome is unknown. All calls in this example are safe to retry."""
     while True:
         try:

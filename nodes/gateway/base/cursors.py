@@ -26,7 +26,7 @@ def unseal(secret: bytes, sealed: bytes) -> bytes:
     """Inverts `seal`. Raises BadRequest for anything that this cluster has not sealed."""
     try:
         return _cipher(secret).decrypt(sealed[1:], [sealed[:1]])
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise invalid_cursor() from None
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -20,8 +19,6 @@ from nodes.gateway.base.errors import StalePlan
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from txstore.errors import DiskFull, SnapshotTooOld, StoreError, TooLarge, TooManyRequests, TxnOutcome
 from txstore.protocol.requests import Statement
-
-T = TypeVar("T")
 
 
 class Reason(Enum):
@@ -53,7 +50,7 @@ class Restart(Exception):
 Prepare = Callable[[Reason, Exception], Awaitable[bool]]
 
 
-async def with_restarts(run: Callable[[], Awaitable[T]], prepare: Prepare) -> T:
+async def with_restarts[T](run: Callable[[], Awaitable[T]], prepare: Prepare) -> T:
     """Calls `run` until it succeeds, and returns its result.
 
     After a failure that has a `Reason`, `prepare(reason, failure)` returns whether it has made the next run ready. If

@@ -8,18 +8,17 @@ started or continued the task, and ends the node.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.host import GatewayHost
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.requests import MAX_TIMEOUT_MS
 
-T = TypeVar("T")
 Canceller = Callable[[], None]  # stops some running work
 
 
-class Future(Generic[T]):
+class Future[T]:
     """Holds a result that arrives later. Awaiting it returns the result, or raises it if it is a StoreError.
 
     At most one task awaits it, the `waiter`. Whoever starts the work adds the functions that stop it to `cancellers`.

@@ -90,7 +90,7 @@ class _SavedState(NamedTuple):
     buffered: list[tuple[TableWriter, Row]]
 
 
-async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
+async def across_splits[T](host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
     """Runs `work`, and again whenever it raises StalePlan because a shard has split.
 
     A statement gets over a split by being planned again. This is for work outside that loop, such as deferred checks
@@ -275,7 +275,7 @@ class LockingAccess:
         try:
             await work
             return True
-        except (StalePlan, StoreError, Restart):
+        except StalePlan, StoreError, Restart:
             self.rollback_to(_STATEMENT_SAVEPOINT)
             return False
         finally:
@@ -458,7 +458,7 @@ class LockingAccess:
         self.savepoint(name)
         try:
             yield
-        except (StalePlan, StoreError, Restart):
+        except StalePlan, StoreError, Restart:
             self.rollback_to(name)
             raise
         finally:

@@ -190,7 +190,7 @@ class KnownStatements:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
                 level = self._gateway.statements.authorizer.assign_roles([statement], user)
                 planned = self._planned(statement)
-        except (StoreError, BudgetExceeded):
+        except StoreError, BudgetExceeded:
             return
         if planned is None or text.literals != SplitText(statement.sql).literals:
             return
@@ -313,14 +313,14 @@ class ReadRun:
                 reads.record()
                 self.bound.rows_read = reads.row_count
                 self._selected = selected
-        except (StoreError, StalePlan):
+        except StoreError, StalePlan:
             return
 
     def finish(self, loops: LoopFinder | None) -> list[list[Value]] | None:
         """Returns the rows as texts, and counts the run, also in its session's `loops`. Returns None if it declines."""
         try:
             rows = self._rows()
-        except (StoreError, BudgetExceeded):
+        except StoreError, BudgetExceeded:
             rows = None
         self.known.declined += 1
         if rows is not None:

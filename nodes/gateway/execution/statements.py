@@ -11,7 +11,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Raw, msgpack
 from msgspec.structs import replace
@@ -56,7 +56,6 @@ TIME_BUDGET_MS = 5.0  # the time that SQL functions get on the loop, before the 
 _encode = msgpack.Encoder().encode
 _decode_plan = msgpack.Decoder(Plan).decode
 
-T = TypeVar("T")
 Rows = Mapping[str, list[ShardRows] | Raw]
 """Maps each shard to the rows of its fragments. Rows of a snapshot stay encoded, because there may be many."""
 
@@ -410,7 +409,7 @@ def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
         return None
 
 
-def try_inline(size: int, evaluate: Callable[[], T]) -> T | None:
+def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
     """Evaluates a part of a bound plan over `size` bytes. Returns None if it fails or is too much for the loop."""
     if size > MAX_MERGED_BYTES:
         return None

@@ -213,7 +213,7 @@ class TableCache:
             )
         except SnapshotTooOld:
             copy.reset()
-        except (StalePlan, StoreError):
+        except StalePlan, StoreError:
             return  # the next pass tries again
 
     async def _build(self, copy: TableCopy) -> None:

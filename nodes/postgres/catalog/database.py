@@ -278,7 +278,7 @@ class EmbeddedDatabase:
             self._commit(
                 [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*alterable])})", _insert_sql(loaded)]
             )
-        except (BadRequest, NotSupported, TooLarge):  # ALTER computes a CHECK's constants, and CREATE does not
+        except BadRequest, NotSupported, TooLarge:  # ALTER computes a CHECK's constants, and CREATE does not
             return {}
         self._loaded |= loaded
         self._scripts |= {table.name: table.script for table in tables}
@@ -556,7 +556,7 @@ class EmbeddedDatabase:
         self._commit(
             [
                 *take_back.values(),
-                *map(self._without_domain_checks, entries, scripts),
+                *map(self._without_domain_checks, entries, scripts, strict=False),
                 *hand_over,
                 *disable_checks,
                 insert,

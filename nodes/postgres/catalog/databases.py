@@ -116,7 +116,7 @@ class DatabaseCatalog:
     def _use_layer(self, layer: CatalogLayer) -> None:
         """Switches to another layer, and marks the names in which the two differ as outdated."""
         # A statement mostly changes the newest entries, and comparing the others is cheaper than hashing them.
-        common_length = len(list(takewhile(bool, map(eq, self._layer.entries, layer.entries))))
+        common_length = len(list(takewhile(bool, map(eq, self._layer.entries, layer.entries, strict=False))))
         old = set(self._layer.entries[common_length:])
         new = set(layer.entries[common_length:])
         removed = list(filter(self.sees, map(_decode, old - new)))

@@ -184,7 +184,7 @@ class PostgresConnection:
                 path.touch()  # see `_drop_unused`
                 self.send("")  # `run` would leave the database tainted if the session has ended
                 list(self._results())
-            except (OSError, PostgresLost):
+            except OSError, PostgresLost:
                 self.close()
 
     @contextmanager
@@ -321,7 +321,7 @@ class PostgresConnection:
         time zones, so one user could leave nothing for the next."""
         try:
             return bool(_process(self.pid).memory_info().data > MAX_BACKEND_BYTES)
-        except (OSError, psutil.Error):
+        except OSError, psutil.Error:
             return False
 
     def _begin(self, send: object, *arguments: object, may_run_code: bool = True) -> None:

@@ -529,7 +529,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 connection.run(
                     f"{loader.suspend_rules_sql([table_pass.source])}; {script}; {loader.resume_rules_sql()}", [data]
                 )
-            except (BadRequest, TooLarge):
+            except BadRequest, TooLarge:
                 report_damage(database, table_pass.source, stored)
                 raise
         for number, sql in enumerate(self.request.statements):

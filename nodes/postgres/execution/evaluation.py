@@ -377,7 +377,7 @@ class Evaluation:
         if not runs_code:
             try:
                 return self._try_to_fill(suspends=False)
-            except (BadRequest, ConstraintViolation, NotSupported, TooLarge):
+            except BadRequest, ConstraintViolation, NotSupported, TooLarge:
                 if not self._database.connection.is_open:
                     raise
         self._database.roll_back()
@@ -386,7 +386,7 @@ class Evaluation:
                 self._database.load(loader.named_in(self._database.entries, stored.table, batch))
         try:
             return self._try_to_fill(suspends=True)
-        except (BadRequest, TooLarge):
+        except BadRequest, TooLarge:
             for at, stored in enumerate(self._plan.tables if self._database.connection.is_open else ()):
                 for batch in self._batches(at):
                     with suppress(ConstraintViolation):  # a projection has left out a column that is NOT NULL

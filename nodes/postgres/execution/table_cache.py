@@ -263,7 +263,7 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
         state = state._replace(changed_ts=max([state.changed_ts, *(change[0] for change in changes)]), ts=until)
         try:
             cache.write(table, state, list(filter(None, oldest.values())), list(filter(None, newest.values())))
-        except (BadRequest, ConstraintViolation, NotSupported, TooLarge):  # a stored row may break a rule (loader.py)
+        except BadRequest, ConstraintViolation, NotSupported, TooLarge:  # a stored row may break a rule (loader.py)
             return CopyState()
         return state
 

@@ -578,7 +578,7 @@ def _searches_of_pushdown(
     planner = GatherPlanner(searches, database.entries, database.entry_of, database)
     try:
         planner.read(_generic_plan(database, sql, loaded), loaded, in_pages=False)
-    except (BadRequest, NotSupported, TooLarge):  # the shards can run it all the same
+    except BadRequest, NotSupported, TooLarge:  # the shards can run it all the same
         return None
     return searches
 

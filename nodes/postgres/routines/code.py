@@ -691,7 +691,7 @@ class _Dependencies:
             result = cast("Result", _Records(records, len(_reported_items(self._plan, at))))
             try:
                 by_table[at] = loader.parse_rows(result, stored.table, stored.indexes, set())
-            except (StoreError, ValueError, LookupError):
+            except StoreError, ValueError, LookupError:
                 return None
             if stored.table.has_hidden_key:
                 loader.assign_hidden_keys(stored.table, by_table[at], b"")

@@ -12,7 +12,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from functools import cache
-from typing import TypeVar
 
 import apsw
 
@@ -39,9 +38,8 @@ _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
     "INET": inet.normalized,
 }
 
-T = TypeVar("T")
 Answers = dict[str, list[ShardRows]]  # for each shard, the result of each of its fragments
-Rounds = Generator[FragmentsByShard, Answers, None]  # see `PlanRun.rounds`
+Rounds = Generator[FragmentsByShard, Answers]  # see `PlanRun.rounds`
 
 
 class NeedsPostgres(StoreError):
@@ -154,7 +152,7 @@ class PlanRun(ABC):
         """
 
 
-def operators_of(bound_plan: BoundPlan, build: Callable[[], T]) -> T:
+def operators_of[T](bound_plan: BoundPlan, build: Callable[[], T]) -> T:
     """Returns the plan's operators, which hold what its runs can share, such as SQL texts and encoders.
 
     `build` makes them at the first run. They then stay with the plan, for as long as the node keeps it.

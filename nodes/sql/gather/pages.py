@@ -56,7 +56,7 @@ def read_spool_cursor(encoded: bytes) -> SpoolCursor:
     """Decodes the cursor of a spooled result. Raises BadRequest."""
     try:
         return msgspec.msgpack.decode(encoded.removeprefix(SPOOLED), type=SpoolCursor)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise invalid_cursor() from None
 
 

@@ -175,7 +175,7 @@ class ScanCollector:
             return origin
         # The texts of one group may differ if they are compared by a folding.
         if node[""] in ("AGG", "GROUP") and not any(
-            map(self._folding, node["grpOperators"] or (), node["grpCollations"] or ())
+            map(self._folding, node["grpOperators"] or (), node["grpCollations"] or (), strict=False)
         ):
             return origin  # a grouped column takes whole groups with it
         return ColumnSource(origin.scan, origin.column, may_restrict=False)

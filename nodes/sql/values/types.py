@@ -173,14 +173,14 @@ def _from_iso(to: str, text: str) -> int:
         raise _type_error(text, to)
     try:
         return int(parser(to)(text))
-    except (NotSupported, TypeError):  # a time with a zone raises TypeError
+    except NotSupported, TypeError:  # a time with a zone raises TypeError
         raise _type_error(text, to) from None
 
 
 def _to_json(value: Value) -> Value:
     try:
         return None if value is None else check_text(json.dumps(value, ensure_ascii=False, allow_nan=False))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _type_error(value, "JSON") from None
 
 
@@ -233,7 +233,7 @@ def _from_json(text: str) -> Value:
     try:
         value = json.loads(text)
         return value if are_values([value]) and msgspec.msgpack.encode(value) else text
-    except (RecursionError, ValueError, OverflowError):
+    except RecursionError, ValueError, OverflowError:
         return text
 
 

@@ -132,7 +132,7 @@ class ReadOnResume:
     def _await(self, verify: Callable[[Reply], list[str]]) -> None:
         try:
             response = msgspec.msgpack.decode(run(self.connection.receive(8.0)), type=ToClient)
-        except (StoreError, OSError):
+        except StoreError, OSError:
             return
         finally:
             self.connection.close()

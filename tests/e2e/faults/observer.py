@@ -109,7 +109,7 @@ class Observer(threading.Thread):
                 try:
                     status = client.status(wide=True, timeout=2)
                     self._record(status)
-                except (StoreError, OSError):
+                except StoreError, OSError:
                     pass
                 time.sleep(STATUS_EVERY_S)
 

@@ -148,7 +148,7 @@ class Clients:
         try:
             with db.connection.cursor() as cursor:
                 cursor.execute("SELECT count(*) FROM generate_series(1, 3)")
-        except (db.OperationalError, db.InterfaceError):
+        except db.OperationalError, db.InterfaceError:
             return TxnOutcome.DID_NOT_HAPPEN
         else:
             return self._django(operations)

@@ -268,7 +268,7 @@ def test_no_write_of_any_node_commits_after_the_closing(
                 try:
                     writer.in_database("shop").execute(sql)
                     has_written.add((node, sql))
-                except (Conflict, TransactionAborted):
+                except Conflict, TransactionAborted:
                     continue
                 except BadRequest as error:
                     if CUTOVER in str(error):

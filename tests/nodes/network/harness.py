@@ -165,7 +165,7 @@ async def refusal(port: int, number: int, message: bytes = b"", **changes: Any) 
         return str(explain(error, is_dialler=True))
     except AuthenticationFailed as error:
         return str(error)
-    except (ConnectionError, asyncio.IncompleteReadError):
+    except ConnectionError, asyncio.IncompleteReadError:
         return ""
     return str(reason.reason)
 

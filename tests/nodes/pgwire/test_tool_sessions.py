@@ -40,7 +40,7 @@ def test_tuning_settings_take_and_show_the_values_that_postgresql_does(reference
         for text in texts:
             try:
                 shown: object = [(validate(text),)]
-            except (ValueError, KeyError):
+            except ValueError, KeyError:
                 shown = "22023"
             assert shown == answer(reference, f"SELECT set_config('{name}', '{text}', true)"), (name, text)
 

@@ -97,7 +97,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
                 session.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
                 session.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
                 has_sent_commit = True
-        except (errors.SerializationFailure, errors.DeadlockDetected, errors.AdminShutdown):
+        except errors.SerializationFailure, errors.DeadlockDetected, errors.AdminShutdown:
             return
         except errors.TransactionResolutionUnknown as error:
             if has_sent_commit:

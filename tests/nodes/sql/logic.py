@@ -56,7 +56,7 @@ def _printed(value: Any, letter: str) -> str:
         return "".join(each if " " <= each <= "~" else "@" for each in str(value)) or "(empty)"
     try:
         return str(int(Decimal(value))) if letter == "I" else f"{float(value):.3f}"
-    except (InvalidOperation, ValueError):
+    except InvalidOperation, ValueError:
         return "0" if letter == "I" else "0.000"
 
 

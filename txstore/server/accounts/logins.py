@@ -1,6 +1,6 @@
 """Serves the admin's pages for logging in and for changing one's own password."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from django.contrib import admin
 from django.contrib.auth.views import PasswordChangeView
@@ -9,8 +9,6 @@ from django.urls import reverse
 from django.views.decorators.debug import sensitive_post_parameters
 
 from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, OwnPasswordForm, browser_cookie
-
-Response = TypeVar("Response", bound=HttpResponseBase)
 
 
 class OwnPassword(PasswordChangeView):
@@ -45,7 +43,7 @@ def change_password(request: HttpRequest) -> HttpResponseBase:
     return _with_status(request, OwnPassword.as_view(success_url=success_url, extra_context=context)(request))
 
 
-def _with_status(request: HttpRequest, response: Response) -> Response:
+def _with_status[Response: HttpResponseBase](request: HttpRequest, response: Response) -> Response:
     """Sets status 429 if the form refused to check the password after too many wrong ones."""
     if wait_s := getattr(request, "retry_after_s", 0):
         response.status_code = 429

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Self, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, TypeVar, get_args, get_type_hints
 from urllib.parse import urlencode
 
 from msgspec import Meta, Struct
@@ -133,7 +133,7 @@ class PageQuery(Paging):
     after: Annotated[Name, doc("The name or id that ended the previous page.")] = ""
 
 
-class Page(Struct, Generic[Entry]):
+class Page[Entry](Struct):
     """One page of a list."""
 
     results: list[Entry]
@@ -160,7 +160,7 @@ def time_of(ts: int) -> str:
     return time_to_json(ids.time_at(ts))
 
 
-def copy_fields(source: object, kind: type[Entry], /, **values: Any) -> Entry:
+def copy_fields[Entry](source: object, kind: type[Entry], /, **values: Any) -> Entry:
     """Builds a reply of the Struct `kind` from the attributes of `source` that have the names of its fields.
 
     The fields in `values` are taken as they are. The store writes 0 or "" for a missing value, so in the other fields

@@ -17,7 +17,6 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future, as_completed, wait
 from contextlib import suppress
-from typing import Generic, TypeVar
 from urllib.parse import urlsplit
 
 from django.conf import settings
@@ -38,10 +37,8 @@ USABLE_S = 15.0  # an older result is not used, so the caller waits for a new on
 STATUS_WAIT_S = 1.0
 PROBE_WAIT_S = 0.2
 
-Result = TypeVar("Result")
 
-
-def _in_thread(function: Callable[[], Result]) -> Future[Result]:
+def _in_thread[Result](function: Callable[[], Result]) -> Future[Result]:
     """Calls the function in a thread that the end of the server does not wait for."""
     future: Future[Result] = Future()
 
@@ -58,7 +55,7 @@ def _in_thread(function: Callable[[], Result]) -> Future[Result]:
     return future
 
 
-class BackgroundCall(Generic[Result]):
+class BackgroundCall[Result]:
     """Shares the result of a slow function between threads, which get the previous result while it takes too long."""
 
     def __init__(self, function: Callable[[], Result], fresh_s: float, wait_s: float) -> None:

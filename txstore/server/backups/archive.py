@@ -121,7 +121,7 @@ class Archive:
         self.writes = 0  # counts the files that this process has written, by which the archiver notices a stall
         self.on_write: Callable[[], None] = lambda: None  # is called after each of them
 
-    def timelines(self) -> list["Timeline"]:
+    def timelines(self) -> list[Timeline]:
         """Returns the timeline of each cluster that has files here."""
         return [Timeline(self, name) for name in sorted(self.storage.names("")) if _CLUSTER.fullmatch(name)]
 
@@ -181,7 +181,7 @@ class Timeline:
         """Returns the spans of the log's segments, sorted by their beginnings."""
         return self._spans(LOG)
 
-    def inventory(self) -> "Inventory":
+    def inventory(self) -> Inventory:
         # The head is read first, so that the listing has all segments that were written before it.
         head = self.find(HEAD, Head)
         return Inventory(self, self.full_backups(), self.segments(), head.idle if head else None)

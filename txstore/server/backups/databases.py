@@ -43,7 +43,7 @@ class Database(NamedTuple):
         new = f"DATABASE {Identifier(self.name).as_string()}"
         return [[sql.replace(old, new, 1)] for sql in schema.statements(self.entry.script)]
 
-    def renamed(self, name: str) -> "Database":
+    def renamed(self, name: str) -> Database:
         """Returns this database as one that a restore creates under the name."""
         if self.name != DEFAULT_DATABASE:
             return self._replace(name=name)

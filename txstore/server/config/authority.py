@@ -165,7 +165,7 @@ def to_text(certificates: Iterable[x509.Certificate]) -> str:
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(issuer)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 
@@ -204,7 +204,7 @@ def _general_name(host: str) -> x509.GeneralName:
 def _key_of(text: str) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
     try:
         key = serialization.load_pem_private_key(text.encode(), None)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         key = None
     if not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
         raise ValueError("it needs an unencrypted ECDSA or RSA key in PEM format")

@@ -66,7 +66,7 @@ def pid_of(data_dir: DataDir, node: int) -> int:
     """Returns the pid in the node's pid file, or 0."""
     try:
         return int((data_dir.node_folder(node) / "pid").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 
@@ -95,6 +95,6 @@ def _is_ours(pid: int, supervisor: int, data_dir: DataDir, node: int) -> bool:
         process = psutil.Process(pid)
         parent = process.ppid()
         command = process.cmdline()
-    except (psutil.Error, ValueError):
+    except psutil.Error, ValueError:
         return False
     return parent == supervisor and str(data_dir.node_config(node)) in command

@@ -5,13 +5,12 @@ from __future__ import annotations
 import ssl
 from contextlib import closing
 from http.client import HTTPException
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from txstore.http_client import DeadlineTlsConnection, shut_down_after
 
-T = TypeVar("T")
 MAX_RESPONSE_BYTES = 4 << 20
 
 
@@ -23,7 +22,7 @@ class AgentError(Exception):
         self.is_retryable = is_retryable
 
 
-def call(agent: str, tls: ssl.SSLContext, path: str, secret: str, body: Any, result: type[T], timeout_s: float) -> T:
+def call[T](agent: str, tls: ssl.SSLContext, path: str, secret: str, body: Any, result: type[T], timeout_s: float) -> T:
     """Sends `body` as JSON to the agent at `host:port`, and returns its answer as the type `result`.
 
     `secret` is sent as a bearer token. Raises AgentError, which is retryable if the agent or its cluster does not

@@ -418,7 +418,7 @@ def not_ready_reason(
         return _explain_readyz(error)
     except TimeoutError:  # the web server is up, but is waiting for the nodes
         return "the nodes are not connected yet"
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return "the web server does not answer yet"
 
 

@@ -101,7 +101,7 @@ class QueryTrial:
         for (schema,) in self._conn.execute(_EXTENSION_SCHEMA).fetchall():
             try:
                 return [text for (text,) in self._conn.execute(SQL(_TEXTS).format(Identifier(schema)))]
-            except (psycopg.errors.ObjectNotInPrerequisiteState, psycopg.errors.InsufficientPrivilege):
+            except psycopg.errors.ObjectNotInPrerequisiteState, psycopg.errors.InsufficientPrivilege:
                 return None  # the server has not loaded the library, or the role may not read the view
         return None
 

@@ -183,7 +183,7 @@ def _cluster_time(cluster: Cluster, timeout: float = TIMEOUT_S) -> float:
     return ids.time_at(dump.now(cluster, timeout)).timestamp()
 
 
-def _decoded(cluster: Cluster, value: str, kind: type[Part], timeout: float) -> Part:
+def _decoded[Part: msgspec.Struct](cluster: Cluster, value: str, kind: type[Part], timeout: float) -> Part:
     part = msgspec.json.decode(value, type=kind)
     if isinstance(part, Progress) and part.reported_at:
         age_s = _cluster_time(cluster, timeout) - part.reported_at

@@ -187,10 +187,10 @@ class _Comparer:
                 if count % SHOW_EVERY_ROWS == 0:
                     self._show(step, count)
 
-    def _source_rows(self) -> Generator[Values, None, None]:
+    def _source_rows(self) -> Generator[Values]:
         yield from copy_rows(self._snapshot, replace(self._table, columns=tuple(self._columns)))
 
-    def _store_rows(self) -> Generator[Values, None, None]:
+    def _store_rows(self) -> Generator[Values]:
         name = (self._table.schema, self._table.name)
         yield from reading.read_rows(self._cluster, self._database, name, self._columns, self._ts)
 

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import groupby
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -42,8 +42,6 @@ SEQUENCES_PER_STATEMENT = 200
 _SAVEPOINT = "moving"
 _SIZE_ERRORS = (TooLarge.sqlstate, "53200")  # the latter is out_of_memory
 _VALUE_ERRORS = ("0A", "22", "P0")  # the SQLSTATE classes of unsupported features, bad data and raised exceptions
-
-T = TypeVar("T")
 
 
 # -- following
@@ -254,7 +252,7 @@ def _commit(cluster: Cluster, guard: Statement, statements: list[Statement]) -> 
     return submit(cluster, [guard, *statements], TIMEOUT_S)[1:]
 
 
-def _batches(items: Iterable[T], size_of: Callable[[T], int], max_count: int) -> Iterator[list[T]]:
+def _batches[T](items: Iterable[T], size_of: Callable[[T], int], max_count: int) -> Iterator[list[T]]:
     """Groups the items into batches of at most `max_count` and BATCH_BYTES. A larger item stands alone."""
     batch: list[T] = []
     total = 0

@@ -11,7 +11,6 @@ exception is `record_command`.
 import getpass
 import logging
 from collections.abc import Callable
-from typing import TypeVar
 
 from django.db import DatabaseError, transaction
 
@@ -25,7 +24,6 @@ from txstore.protocol.workload import owner_of
 from txstore.server import store
 from txstore.server.models import Operation, Via
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 # Each function below logs and makes a call of the client (txstore/client/base.py), and raises that call's errors.
@@ -176,7 +174,7 @@ def describe_removal(nodes: NodeRemovals, node: int) -> str:
     return f"leaves, {node_name(successor) if successor else 'any node with room'} takes its place"
 
 
-def _as_operator(action: Callable[[Cluster], T]) -> T:
+def _as_operator[T](action: Callable[[Cluster], T]) -> T:
     with store.operator_client() as cluster:
         return action(cluster)
 
@@ -197,7 +195,7 @@ def record_command(what: str, outcome: TxnOutcome, message: str) -> None:
         logger.warning("`%s` is missing in the audit log: %s", what, error)
 
 
-def logged(what: str, by: str, via: Via, action: Callable[[], T], message: Callable[[T], str]) -> T:
+def logged[T](what: str, by: str, via: Via, action: Callable[[], T], message: Callable[[T], str]) -> T:
     """Logs an action under the text `what`, runs it, and returns its result. `message` describes that result for the
     log.
 

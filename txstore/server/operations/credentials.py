@@ -51,7 +51,7 @@ class Record(NamedTuple):
     is_revoked: bool = False
 
     @classmethod
-    def of(cls, bundle: str) -> "Record":
+    def of(cls, bundle: str) -> Record:
         """Describes the first certificate of a PEM text. Raises ValueError if that is not one of a credential."""
         certificate = certificates_of(bundle)[0]
         # The subject's organizational units are the role and the rights.
@@ -138,7 +138,7 @@ def _host_facts() -> CertificateFacts:
                 days[f"{certificate.subject.rfc4514_string()} in {file.name}"] = _days_until(
                     certificate.not_valid_after_utc
                 )
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return CertificateFacts(subject, {}, f"{file} is damaged or unreadable", is_damaged=True)
     return CertificateFacts(subject, days)
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 from django.contrib.auth.models import User
@@ -26,8 +26,6 @@ from txstore.errors import ErrorInfo, Forbidden, OutcomeUnknown, StoreError, Una
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.models import OPERATE, CommandState, QueuedCommand, Via
 from txstore.server.operations import audit
-
-T = TypeVar("T")
 
 DEFAULT_TIMEOUT_S = 10.0  # the default time-out of a command
 ROUND_TRIP_S = 3.0  # allows for the round trip to the worker
@@ -47,7 +45,7 @@ _ALLOWED: list[Callable[..., Any]] = [
 COMMANDS = {command.__name__: command for command in _ALLOWED}
 
 
-def worker_command(command: Callable[..., T]) -> Callable[..., T]:
+def worker_command[T](command: Callable[..., T]) -> Callable[..., T]:
     """Adds a function of a higher layer to COMMANDS. The worker must import its module (txstore/celery.py)."""
     COMMANDS[command.__name__] = command
     return command
@@ -63,7 +61,7 @@ class _Payload(msgspec.Struct):
     timeout: float | None
 
 
-def run_in_worker(
+def run_in_worker[T](
     command: Callable[..., T], arguments: list[Any], by: str, via: Via, timeout: float | None = None
 ) -> T:
     """Makes the worker call one of COMMANDS with `arguments`, and returns its result or raises its error.

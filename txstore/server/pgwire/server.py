@@ -108,7 +108,7 @@ class PgwireServer:
         """Serves one connection until its session is open, and sends the client any error that comes before."""
         try:
             await self._handle_startup(channel)
-        except (ClientDisconnected, TimeoutError):
+        except ClientDisconnected, TimeoutError:
             pass
         except FatalError as error:
             channel.send(messages.error_response(error.fields))

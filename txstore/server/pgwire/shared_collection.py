@@ -2,12 +2,9 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
-
-Result = TypeVar("Result")
 
 
-class SharedCollection(Generic[Result]):
+class SharedCollection[Result]:
     """A collection of figures from the cluster, of which only one runs at a time.
 
     Those who ask meanwhile share the next one. The running one would not do, because it may lack their own last work.

@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from django.contrib.auth.models import User as DjangoUser
@@ -24,7 +24,6 @@ from txstore.server.state import follower, remote, replica
 
 MAX_CONNECTIONS = 1_000  # of one user to one SQL server
 
-T = TypeVar("T")
 
 # Unauthenticated clients can keep _LOGIN_THREAD busy, so the checks of open sessions have their own.
 _LOGIN_THREAD = ThreadPoolExecutor(1, "logs users in")
@@ -41,7 +40,7 @@ class Login(NamedTuple):
     verifier: scram.Verifier | None
 
 
-async def run_login_step(address: str, function: Callable[[], T]) -> T:
+async def run_login_step[T](address: str, function: Callable[[], T]) -> T:
     """Runs a step of a log-in in a thread. Raises Unavailable.
 
     Each address has only one step in the thread's queue, so that a flood from one address does not hold up the others.
@@ -50,12 +49,12 @@ async def run_login_step(address: str, function: Callable[[], T]) -> T:
         return await in_thread(_LOGIN_THREAD, function)
 
 
-async def in_thread(thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
+async def in_thread[T](thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:
     """Runs a function that may use Django's database or cache. Raises Unavailable."""
     return await asyncio.get_running_loop().run_in_executor(thread, _guarded, function)
 
 
-def _guarded(function: Callable[[], T]) -> T:
+def _guarded[T](function: Callable[[], T]) -> T:
     try:
         return function()
     except Error as error:
@@ -116,7 +115,7 @@ async def recheck(account: Account) -> Account:
     return login.account if login else replace(account, may_read=False, may_write=False, is_unconfirmed=False)
 
 
-async def edit_roles(account: Account, function: Callable[[], T]) -> T:
+async def edit_roles[T](account: Account, function: Callable[[], T]) -> T:
     """Runs a change of roles for this account in a thread. Hashing a password is slow, so the users take turns."""
     async with _edit_locks.setdefault(account.id, asyncio.Lock()):
         return await in_thread(_ROLE_THREAD, function)

@@ -12,7 +12,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from django.db import DatabaseError, transaction
 from django.dispatch import Signal
@@ -25,7 +24,6 @@ from txstore.server.state.tables import shared_tables
 POLL_INTERVAL_S = 1.0
 ATTEMPTS = 5
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 changed = Signal()
@@ -92,7 +90,7 @@ def _refresh_while_store_answers() -> None:
             return
 
 
-def change(function: Callable[[], T]) -> T:
+def change[T](function: Callable[[], T]) -> T:
     """Runs the function in a transaction on current rows, and again after a conflict with another host.
 
     Returns the function's result, or raises StoreError. Unlike a plain `atomic`, it does not hold SQLite's lock while

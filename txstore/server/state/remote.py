@@ -139,7 +139,7 @@ def write(before: Head, after: Head, changes: dict[str, Changes]) -> bool:
     timeout_s = (TIMEOUT_S if before else CREATE_TIMEOUT_S) + ROW_TIMEOUT_S * row_count
     try:
         store.cluster().submit(Request(statements, min(round(timeout_s * 1000), MAX_TIMEOUT_MS)))
-    except (ExpectationFailed, ConstraintViolation):
+    except ExpectationFailed, ConstraintViolation:
         return False
     except StoreError as error:
         if error.info.outcome != TxnOutcome.HAPPENED:

@@ -13,7 +13,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from django.conf import settings
 
@@ -237,8 +237,6 @@ class ConnectionLimiter:
         connection.end()
 
 
-JobT = TypeVar("JobT")
-
 MAX_RETRY_AFTER_S = 60
 INITIAL_ESTIMATE_S = 0.1  # the assumed duration of a new caller's jobs
 
@@ -251,7 +249,7 @@ class QueueFull(Exception):
         self.retry_after = retry_after
 
 
-class _CallerJobs(Generic[JobT]):
+class _CallerJobs[JobT]:
     """Holds one caller's jobs. `average_s` is their recent average duration in seconds."""
 
     __slots__ = ("average_s", "running", "waiting")
@@ -262,7 +260,7 @@ class _CallerJobs(Generic[JobT]):
         self.average_s = INITIAL_ESTIMATE_S
 
 
-class FairQueue(Generic[JobT]):
+class FairQueue[JobT]:
     """Decides which request gets a thread next. Each kind of request has its own queue and threads.
 
     It calls `start` with each job that gets one of its `threads`. A caller may have `max_queued` waiting jobs, and

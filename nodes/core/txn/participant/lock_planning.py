@@ -79,7 +79,7 @@ def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
         lookups.append(lookup)
     try:
         evaluation = state.evaluate(lookups, [], INLINE_BUDGET_MS)
-    except (BudgetExceeded, StoreBlocked):
+    except BudgetExceeded, StoreBlocked:
         return False
     return evaluation.error is None and all(result.rows for result in evaluation.rows)
 

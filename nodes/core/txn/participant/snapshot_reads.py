@@ -350,7 +350,7 @@ class LocalReader:
             if self._stale_version(fragments, ts) is not None:
                 return None
             return ReadRows(fragments, ts).run(self.state.engine, INLINE_BUDGET_MS)
-        except (StoreError, BudgetExceeded):
+        except StoreError, BudgetExceeded:
             return None
 
     def _stale_version(self, fragments: list[Fragment], ts: int) -> int | None:

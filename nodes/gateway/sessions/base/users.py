@@ -10,7 +10,6 @@ RECHECK_INTERVAL_S. So a right that was taken away lasts about that much longer 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 from weakref import finalize
 
 import msgspec
@@ -28,8 +27,6 @@ GUARANTEED_BYTES = 16 << 20
 ENTRY_BYTES = 1_000  # an entry of a `MeteredDict` counts this much besides its content
 SMALL_BYTES = 5_000  # smaller messages are not counted, and smaller notifications need no `notify_locks`
 _RECHECK_MS = round(RECHECK_INTERVAL_S * 1000)
-
-T = TypeVar("T")
 
 
 class UserState:
@@ -145,7 +142,7 @@ class _Holding:
         self._user.memory_bytes -= self._size
 
 
-class MeteredDict(Generic[T]):
+class MeteredDict[T]:
     """Holds a session's objects by name, and counts their memory against the user's limit."""
 
     def __init__(self, user: UserState) -> None:

@@ -200,7 +200,7 @@ def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgre
         return Outcome(REFUSED, subject, refusals[0].message)
     _set_up(spec, postgres)
     theirs = _execute(spec, permutation, postgres)
-    if theirs.tables == ours.tables and all(map(SuiteReply.equals, theirs.replies(), replies)):
+    if theirs.tables == ours.tables and all(map(SuiteReply.equals, theirs.replies(), replies, strict=False)):
         return Outcome(EQUAL, subject)
     answers = [answer for transaction in ours.transactions for answer in transaction.answers]
     if not any("serializable" in sql.lower() for sql, _ in answers):

@@ -141,7 +141,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
         if is_serving and not readiness.serves_sql():
             is_serving = False
             checks["sql"] = HealthState.FAIL
-    except (DatabaseError, InterfaceError):
+    except DatabaseError, InterfaceError:
         is_serving = False
         state = HealthState.FAIL
         checks = {"database": HealthState.FAIL}

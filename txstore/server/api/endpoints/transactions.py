@@ -301,5 +301,5 @@ def _is_sendable(value: Any) -> bool:
     """Returns whether a list or an object holds only SQL values, and can be encoded for the nodes."""
     try:
         return requests.are_values([value]) and bool(msgspec.msgpack.encode(value))
-    except (OverflowError, RecursionError, UnicodeError):
+    except OverflowError, RecursionError, UnicodeError:
         return False

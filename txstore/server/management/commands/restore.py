@@ -221,7 +221,7 @@ def _timestamp(text: str) -> int:
         return max(1, int(text))
     try:
         return max(1, ids.timestamp_at(datetime.fromisoformat(text)))
-    except (ValueError, TypeError):  # a time without an offset raises TypeError
+    except ValueError, TypeError:  # a time without an offset raises TypeError
         raise ArgumentTypeError(f"{text!r} is not a time with its offset, such as 2026-11-27T18:00:00Z") from None
 
 

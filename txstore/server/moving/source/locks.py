@@ -70,7 +70,7 @@ def change_schema(
             # One message is one transaction, so a mover that hangs cannot keep the locks.
             conn.execute("; ".join([*steps, _lock_timeout(wait_s), sql]))
             return
-        except (LockNotAvailable, DeadlockDetected):
+        except LockNotAvailable, DeadlockDetected:
             if time.monotonic() >= deadline:
                 raise Blocked(_describe_holders(conn, relations)) from None
         time.sleep(wait_s)

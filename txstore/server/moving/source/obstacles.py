@@ -362,6 +362,6 @@ def _count_unfit_rows(conn: Connection, table: Table) -> tuple[int, int, int] | 
         with conn.transaction():
             conn.execute(SQL("SET LOCAL statement_timeout = {}").format(SCAN_TIMEOUT_MS))
             ((large_rows, far_rows, naming_rows),) = conn.execute(query)
-    except (psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
+    except psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled:
         return None
     return large_rows, far_rows, naming_rows

@@ -53,7 +53,7 @@ def lock_tables(snapshot: Connection, tables: Sequence[Table]) -> None:
         )
 
 
-def copy_rows(snapshot: Connection, table: Table) -> Generator[list[str | None], None, None]:
+def copy_rows(snapshot: Connection, table: Table) -> Generator[list[str | None]]:
     """Yields the values of `table.columns` for each row. Raises SnapshotOutdated before the first row, if at all."""
     columns = SQL(", ").join(map(Identifier, table.columns)).as_string()
     # The rollback to the savepoint releases the lock, so the application's TRUNCATE waits only for this table's copy.

@@ -16,7 +16,7 @@ def run(console: Console, **_: Any) -> None:
         rows = [("name", "serial", "state", "expires", "user", "rights"), *map(_row, credentials.listed(cluster))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        console.print("  ".join(map(str.ljust, row, widths)).rstrip(), soft_wrap=True, markup=False)
+        console.print("  ".join(map(str.ljust, row, widths, strict=False)).rstrip(), soft_wrap=True, markup=False)
 
 
 def _row(record: credentials.Record) -> tuple[str, ...]:
