@@ -26,6 +26,7 @@ _CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (name TEXT PRIMARY KEY, note TEXT
 _READ = f"SELECT note FROM {TABLE} WHERE name = $1"
 _INSERT = f"INSERT INTO {TABLE} VALUES ($1, $2)"
 _REPLACE = f"UPDATE {TABLE} SET note = $2 WHERE name = $1 AND note = $3"
+_Stored = tuple[str, list[int], float]  # the text, its hosts, and when it was written
 
 
 class Note:
@@ -40,7 +41,7 @@ class Note:
         self._name = name
         self._now_s = ids.time_at(reply.ts).timestamp()
         self._stored = next((text for (text,) in reply.results[0].rows), "")
-        self.text, self.hosts, at_s = msgspec.json.decode(self._stored) if self._stored else ("", [], 0.0)
+        self.text, self.hosts, at_s = msgspec.json.decode(self._stored or '["", [], 0]', type=_Stored)
         self.age_s = self._now_s - at_s
 
     def replace(self, text: str) -> bool:

@@ -36,8 +36,12 @@ check_python() {
     python=$(find_python "$is_new" 'import venv, ensurepip')
     [ -z "$python" ] || return 0
     python=$(find_python "$is_new")
-    [ -n "$python" ] || needs "txstore needs Python $version or newer." "apt-get install python$version-venv"
-    needs "txstore needs the venv module of $python." "apt-get install python3-venv"
+    [ -z "$python" ] || needs "txstore needs the venv module of $python." "apt-get install python3-venv"
+    echo "txstore needs Python $version or newer. If your distribution has none, conda-forge has it, without root:" >&2
+    echo "    micromamba create -p ~/python$version -c conda-forge python=$version" >&2
+    echo "    export SYSTEM_PYTHON=~/python$version/bin/python" >&2
+    echo "docs/how-to/install.md#python names other ways." >&2
+    exit 2
 }
 
 wanted_state() {

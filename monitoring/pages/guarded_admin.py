@@ -32,8 +32,8 @@ class GuardedAdmin(ModelAdmin):
         names = {entry[0] if isinstance(entry, tuple | list) else entry for entry in (*filters, self.date_hierarchy)}
         return field in names and COMPARISONS.issuperset(comparison) and super().lookup_allowed(lookup, value, request)
 
-    def get_actions(self, request: HttpRequest) -> dict[str, Any]:
+    def get_actions(self, request: HttpRequest, *args: Any, **kwargs: Any) -> dict[str, Any]:
         may_change = self.has_change_permission(request)
-        actions = super().get_actions(request).items()
+        actions: dict[str, Any] = super().get_actions(request, *args, **kwargs)
         # Each action is (function, name, description).
-        return {name: action for name, action in actions if may_change or hasattr(action[0], "allowed_permissions")}
+        return {name: each for name, each in actions.items() if may_change or hasattr(each[0], "allowed_permissions")}

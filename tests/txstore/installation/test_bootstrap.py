@@ -12,15 +12,16 @@ import pytest
 from tests.support.lint import ROOT
 
 SCRIPT = "txstore/bootstrap.sh"
+VERSION = (ROOT / ".python-version").read_text().strip()
 TOO_OLD = "exit 1"
 WITHOUT_VENV = 'case "$2" in *ensurepip*) exit 1 ;; esac'
-GOOD = "exit 0"
 
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
     """Creates a checkout, and a folder with the only programs that the script can find."""
     shutil.copytree(ROOT / "txstore", tmp_path / "checkout" / "txstore", ignore=shutil.ignore_patterns("*.py"))
+    shutil.copy(ROOT / ".python-version", tmp_path / "checkout")
     (tmp_path / "bin").mkdir()
     (tmp_path / "system").mkdir()
     for name in ("sh", "dirname"):
@@ -48,8 +49,8 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.parametrize(
     ("python", "line"),
     [
-        (None, "apt-get install python3 python3-venv"),
-        (TOO_OLD, "apt-get install python3 python3-venv"),
+        (None, f"-c conda-forge python={VERSION}\n"),
+        (TOO_OLD, f"-c conda-forge python={VERSION}\n"),
         (WITHOUT_VENV, "apt-get install python3-venv"),
     ],
 )
@@ -62,15 +63,16 @@ def test_an_unsuitable_python_is_reported_and_nothing_is_created(project, comman
     assert not (project / "checkout" / ".venv").exists()
 
 
-def test_a_newer_python_beside_an_old_one_is_found(project):
-    fake(project, "python3", TOO_OLD)
-    fake(project, "python3.12", GOOD)
-    assert run(project, "python").returncode == 0
-
-
 def fake_python(python: str) -> str:
     """Returns the script of a fake Python that prints `python` as its version."""
     return f'case "$1" in -V) echo {python} ;; -m) exit 1 ;; esac'
+
+
+@pytest.mark.parametrize("default", [TOO_OLD, fake_python("newer")])
+def test_the_pinned_version_is_preferred_to_the_default_python(project, default):
+    fake(project, "python3", default)
+    fake(project, f"python{VERSION}", fake_python("pinned"))
+    assert "Making .venv with pinned\n" in run(project, "venv").stdout
 
 
 @pytest.mark.parametrize(

@@ -156,8 +156,8 @@ def _schema(kind: Any) -> Schema:
         return {"$ref": REF.format(name=kind.__name__)}
     text = msgspec.json.encode(msgspec.json.schema_components([kind], ref_template=REF))
     # The regular expressions of JSON Schema know neither `\Z` nor lone surrogates.
-    schema: Schema
-    (schema,), components = msgspec.json.decode(text.replace(rb"\\Z", b"$").replace(rb"\\ud800-\\udfff", b""))
+    text = text.replace(rb"\\Z", b"$").replace(rb"\\ud800-\\udfff", b"")
+    (schema,), components = msgspec.json.decode(text, type=tuple[tuple[Schema], dict[str, Schema]])
     if hasattr(kind, "rules"):
         components[kind.__name__] |= kind.rules
     for name, component in components.items():

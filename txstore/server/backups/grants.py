@@ -153,7 +153,7 @@ class SavedRoles:
         """
         old = saved.privileges
         owner = self.owner(saved)
-        omissions = []
+        omissions: list[Omission] = []
         # Such an object would let others reach the objects of all roles that are gone.
         if owner == ORPHAN != old.owner and _acts_as_owner(saved):
             closed_because = "Views, aggregates and SECURITY DEFINER routines of txstore_orphan have no grants"

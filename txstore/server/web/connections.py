@@ -89,7 +89,8 @@ class HttpConnection(HttpToolsProtocol):
         self.pipeline.clear()
         vars(self).update(cycle=None, scope=None)  # breaks the reference cycles, which would prolong collections
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
+        data = bytes(data)  # this does not copy bytes, which is what the event loop passes
         # The loop waits for the interpreter lock after each socket. With busy threads and many connections, one turn
         # can take seconds, so the server's timer alone would make `up` kill a server that is only busy.
         send_heartbeat()
