@@ -11,10 +11,9 @@ from __future__ import annotations
 import ipaddress
 import os
 import socket
+import threading
 from concurrent.futures import Future
 from contextlib import suppress
-
-from txstore import daemons
 
 _running: dict[str, Future[list[str]]] = {}  # the lookups under way, by host name
 os.register_at_fork(after_in_child=_running.clear)
@@ -31,9 +30,9 @@ def resolve(host: str) -> Future[list[str]]:
     if (earlier := _running.setdefault(host, answer)) is not answer:
         return earlier
     try:
-        # While the program is ending, no thread can start, so the caller's own thread does the lookup.
-        if not daemons.start(f"look up {host}", _look_up, host):
-            _look_up(host)
+        threading.Thread(target=_look_up, args=(host,), name=f"look up {host}", daemon=True).start()
+    except PythonFinalizationError:  # the program is ending, so the caller's own thread does the lookup
+        _look_up(host)
     except RuntimeError:  # the process may start no further thread
         _running.pop(host).set_result([])
     return answer

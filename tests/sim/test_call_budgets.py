@@ -58,11 +58,11 @@ def session() -> Iterator[SimSession]:
 
 @contextmanager
 def counting_calls() -> Iterator[Counter[str]]:
-    """Counts by module. It leaves out comprehensions, which are calls only before Python 3.12."""
+    """Counts by module."""
     calls: Counter[str] = Counter()
 
     def on_event(frame: FrameType, event: str, argument: Any) -> None:
-        if event == "call" and not frame.f_code.co_name.endswith("comp>"):
+        if event == "call":
             module = frame.f_globals.get("__name__", "")
             if module.startswith(("nodes.", "txstore.")):
                 calls[module] += 1

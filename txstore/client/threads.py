@@ -18,7 +18,6 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from txstore import daemons
 from txstore.client.cancellation import interruptible, raise_if_cancelled
 from txstore.client.environment import Address, ClientEnvironment
 from txstore.resolver import resolve
@@ -57,7 +56,9 @@ class BlockingEnvironment(ClientEnvironment):
         return BlockingWakeup()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        if not daemons.start("txstore client", run, work):
+        try:
+            threading.Thread(target=run, args=(work,), name="txstore client", daemon=True).start()
+        except PythonFinalizationError:
             work.close()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:

@@ -37,7 +37,7 @@ _TOKEN = re.compile(
     re.S | re.X,
 )
 # This matches a `piece` of text without values, and then a `literal` or else the `rest` of the text.
-# No group is possessive, because Python 3.11.2 matches those wrongly. The branch `rest` prevents backtracking instead.
+# The branch `rest` always matches, which prevents backtracking.
 # The first two branches of `piece` only save steps, in lists of columns and in runs of plain words.
 _PIECE_AND_LITERAL = re.compile(
     rf"""(?P<piece>(?:{_QUOTED_NAME}"\.{_QUOTED_NAME}",\ |[A-Za-z_\ ,=*()]*[\ ,=*()]|[^\w$"'./-]++|{_QUOTED_NAME}"

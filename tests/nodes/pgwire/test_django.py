@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import postgres, programs
+from tests.support import postgres
 from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
 from txstore.protocol.applications import sql_user_right
@@ -81,19 +81,13 @@ def test_the_test_databases_are_cloned_kept_and_dropped(server: SqlServer, conne
     assert connection.execute(databases).fetchone() == (0,)
 
 
-@pytest.fixture(scope="module")
-def newer_python() -> Path:
-    """Django 6 needs Python 3.12."""
-    return programs.installed("python3.12", "python=3.12", "pip") / "python"
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("version", ["6.0", "6.1"])
-def test_django_6_works_without_the_library_and_with_it(server, connection, newer_python, tmp_path, version) -> None:
+@pytest.mark.parametrize("version", ["5.2", "6.0", "6.1"])
+def test_each_django_works_without_the_library_and_with_it(server, connection, tmp_path, version) -> None:
     python = tmp_path / "venv" / "bin" / "python"
     database = f"django {version}"
-    install = [newer_python, "-m", "pip", "--python", python, "install", "-q", "--no-compile", f"django~={version}.0"]
-    subprocess.run([newer_python, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    install = [sys.executable, "-m", "pip", "--python", python, "install", "-q", "--no-compile", f"django~={version}.0"]
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     subprocess.run([*install, "psycopg[binary]", "pytest-django"], check=True)
     shop = shutil.copytree(Path(__file__).with_name("shop"), tmp_path / "tests" / "nodes" / "pgwire" / "shop")
     assert "10 passed" in run(server, database, python, "-m", "pytest", shop / "cases.py", cwd=tmp_path)

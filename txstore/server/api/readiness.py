@@ -25,7 +25,6 @@ from django.db import connection
 from monitoring import collect
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.rules import ProbeResult
-from txstore import daemons
 from txstore.server.worker import probes
 
 PROMPT_S = 1.0  # a probe that is answered within this time shows that its host is well
@@ -50,8 +49,7 @@ def _in_thread[Result](function: Callable[[], Result]) -> Future[Result]:
         finally:
             connection.close()
 
-    if not daemons.start("readiness", run):
-        future.cancel()
+    threading.Thread(target=run, name="readiness", daemon=True).start()
     return future
 
 
