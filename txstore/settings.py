@@ -112,7 +112,8 @@ STATIC_URL = "static/"
 WHITENOISE_USE_FINDERS = True
 STATICFILES_DIRS = [PROJECT / "txstore" / "server" / "vendor"]  # overrides files of the same name in packages
 
-CONTENT_SECURITY_POLICY = http.POLICY
+SECURE_CSP = http.POLICY
+X_FRAME_OPTIONS = "SAMEORIGIN"  # as in that policy
 
 # This limits the size of a request's body (docs/reference/limits.md).
 MAX_BODY_BYTES = MAX_MESSAGE_BYTES

@@ -122,7 +122,7 @@
   }
 
   document.addEventListener("DOMContentLoaded", draw);
-  document.addEventListener("htmx:afterSettle", draw);
+  document.addEventListener("htmx:after:settle", draw);
   new ResizeObserver(function () {
     plots.forEach((plot, place) => plot.width !== place.clientWidth && plot.setSize({ width: place.clientWidth, height: HEIGHT }));
   }).observe(document.querySelector(".tx-charts"));

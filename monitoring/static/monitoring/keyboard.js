@@ -35,12 +35,12 @@
   const twins = (part, wanted) => [...part.querySelectorAll(FOCUSABLE)].filter((element) => identity(element) === wanted);
   let focused = null;
 
-  document.addEventListener("htmx:beforeSwap", function (event) {
-    const [part, element] = [event.detail.target, document.activeElement];
+  document.addEventListener("htmx:before:swap", function (event) {
+    const [part, element] = [event.detail.ctx.target, document.activeElement];
     focused = part.contains(element) ? { wanted: identity(element), place: twins(part, identity(element)).indexOf(element) } : null;
   });
-  document.addEventListener("htmx:afterSwap", function (event) {
-    const candidates = focused ? twins(event.detail.target, focused.wanted) : [];
+  document.addEventListener("htmx:after:swap", function (event) {
+    const candidates = focused ? twins(event.detail.ctx.target, focused.wanted) : [];
     if (candidates.length === 1 || candidates[0]?.matches("a")) {
       candidates[focused.place]?.focus({ preventScroll: true });
     }

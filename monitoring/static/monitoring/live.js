@@ -15,8 +15,11 @@
     }
   }
 
-  document.addEventListener("htmx:afterRequest", function (event) {
-    if (event.detail.successful) {
+  htmx.config.noSwap.push("4xx", "5xx"); // after an error, the page keeps its old content
+  htmx.config.history = false; // a refresh is no step in the browser's history
+
+  document.addEventListener("htmx:after:request", function (event) {
+    if (event.detail.ctx.response.raw.ok) {
       lastSuccess = new Date();
       const shown = banner();
       if (shown) {
@@ -26,13 +29,13 @@
   });
 
   // A refresh keeps wide tables scrolled to where they were.
-  const wideTables = (event) => [...event.detail.target.querySelectorAll(".tx-scroll")];
+  const wideTables = (event) => [...event.detail.ctx.target.querySelectorAll(".tx-scroll")];
   let offsets = [];
-  document.addEventListener("htmx:beforeSwap", (event) => { offsets = wideTables(event).map((table) => table.scrollLeft); });
-  document.addEventListener("htmx:afterSwap", (event) => wideTables(event).forEach((table, index) => { table.scrollLeft = offsets[index] || 0; }));
+  document.addEventListener("htmx:before:swap", (event) => { offsets = wideTables(event).map((table) => table.scrollLeft); });
+  document.addEventListener("htmx:after:swap", (event) => wideTables(event).forEach((table, index) => { table.scrollLeft = offsets[index] || 0; }));
 
-  document.addEventListener("htmx:sendError", () => complain("the web server does not answer."));
-  document.addEventListener("htmx:timeout", () => complain("the web server did not answer in time."));
-  document.addEventListener("htmx:responseError", (event) =>
-    complain("the web server answered " + event.detail.xhr.status + "."));
+  document.addEventListener("htmx:error", (event) =>
+    complain(event.detail.ctx?.request.signal.aborted ? "the web server did not answer in time." : "the web server does not answer."));
+  document.addEventListener("htmx:response:error", (event) =>
+    complain("the web server answered " + event.detail.ctx.response.status + "."));
 })();

@@ -71,7 +71,7 @@
   }
 
   document.addEventListener("DOMContentLoaded", draw);
-  document.addEventListener("htmx:afterSettle", draw);
+  document.addEventListener("htmx:after:settle", draw);
   window.addEventListener("resize", function () {
     plots.forEach(function (plot, id) {
       const place = document.getElementById(id);

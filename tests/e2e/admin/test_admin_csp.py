@@ -83,15 +83,52 @@ def test_the_themes_controls_work_without_eval(window: Window) -> None:
         expect(page.locator("html")).to_have_class(theme)
     sidebar = page.locator("#nav-sidebar")
     expect(sidebar).to_be_visible()
-    page.locator("[x-on\\:click='sidebarDesktopOpen = !sidebarDesktopOpen']").first.click()
+    page.locator("#main [aria-label='Show or hide the menu']").click()
     expect(sidebar).to_be_hidden()
     window.open("/admin/auth/user/")
     expect(sidebar).to_be_hidden()
-    page.locator("[x-on\\:click='sidebarDesktopOpen = !sidebarDesktopOpen']").first.click()
+    page.locator("#main [aria-label='Show or hide the menu']").click()
     expect(sidebar).to_be_visible()
+    page.locator("#nav-sidebar [x-on\\:mousedown]").drag_to(page.locator("#content"))
+    expect(sidebar).to_have_css("width", "360px")
+    sidebar.get_by_text("unfold_more").last.click()
+    expect(sidebar.get_by_text("Log out")).to_be_visible()
     page.keyboard.press("Control+k")
-    page.locator("#search-input-command").press_sequentially("health")
+    page.locator("#search-input-command").press_sequentially("groups")
+    expect(page.locator("#command-results-list li")).to_have_count(1)
+    page.keyboard.press("ArrowDown")
+    page.keyboard.press("Enter")
+    page.wait_for_url("**/admin/auth/group/")
     assert window.errors == []
+
+
+@pytest.mark.long
+def test_a_related_object_can_be_added_from_a_form(window: Window) -> None:
+    page = window.page
+    window.open("/admin/django_celery_beat/periodictask/add/")
+    page.locator("[x-ref=relatedWidgetWrappercrontab]").click()
+    page.click("#add_id_crontab")
+    form = page.frame_locator("#modal-content iframe")
+    form.locator("#id_minute").fill("17")
+    form.locator("[name=_save]").click()
+    expect(page.locator("#id_crontab option:checked")).to_contain_text("17 * * * *")
+    assert window.errors == []
+
+
+@pytest.mark.long
+def test_a_live_page_keeps_its_content_and_says_why_it_is_not_refreshed(window: Window) -> None:
+    page = window.page
+    fragment = "**" + page.locator("#live").get_attribute("hx-get")
+    for answer, reason in (
+        (lambda route: route.fulfill(status=502, body="Bad Gateway"), "answered 502"),
+        (lambda route: route.abort(), "does not answer"),
+        (lambda route: None, "did not answer in time"),
+    ):
+        page.route(fragment, answer)
+        expect(page.locator("#stale")).to_contain_text(reason)
+        expect(page.locator("#live .tx-groups")).to_be_visible()
+    page.unroute(fragment)
+    expect(page.locator("#stale")).to_be_hidden()
 
 
 @pytest.mark.long

@@ -3,26 +3,23 @@
 Scripts come only from this server's files, so neither inline scripts nor eval run. The theme's Alpine.js needs
 'unsafe-eval', so txstore replaces it with Alpine's CSP build (txstore/server/vendor/README.md).
 
-*Left out*: inline styles stay allowed. The theme, timelines, Swagger UI and htmx need them, and they cannot run code.
+*Left out*: inline styles stay allowed. The theme, timelines and Swagger UI need them, and they cannot run code.
 """
 
-from typing import Any
+from django.utils.csp import CSP
 
-from csp.constants import NONE, SELF, UNSAFE_INLINE
-
-POLICY: dict[str, Any] = {
-    "DIRECTIVES": {
-        "default-src": [NONE],
-        "script-src": [SELF],
-        "style-src": [SELF, UNSAFE_INLINE],
-        "img-src": [SELF, "data:"],  # the icons in the style sheets of Swagger UI and Django
-        "font-src": [SELF],
-        "connect-src": [SELF],
-        "manifest-src": [SELF],
-        "form-action": [SELF],
-        "base-uri": [NONE],
-        "frame-ancestors": [NONE],
-    }
+POLICY = {
+    "default-src": [CSP.NONE],
+    "script-src": [CSP.SELF],
+    "style-src": [CSP.SELF, CSP.UNSAFE_INLINE],
+    "img-src": [CSP.SELF, "data:"],  # the icons in the style sheets of Swagger UI and Django
+    "font-src": [CSP.SELF],
+    "connect-src": [CSP.SELF],
+    "manifest-src": [CSP.SELF],
+    "form-action": [CSP.SELF],
+    "base-uri": [CSP.NONE],
+    "frame-src": [CSP.SELF],  # the theme opens the form of a related object in a frame
+    "frame-ancestors": [CSP.SELF],
 }
 PERMISSIONS_POLICY = "camera=(), display-capture=(), geolocation=(), microphone=(), payment=(), usb=()"
 

@@ -8,7 +8,6 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from csp.middleware import CSPMiddleware
 from django.conf import settings
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.auth.middleware import AuthenticationMiddleware
@@ -19,6 +18,7 @@ from django.core.exceptions import FieldDoesNotExist, FieldError, ValidationErro
 from django.db import DataError
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
+from django.middleware.csp import ContentSecurityPolicyMiddleware
 from django.middleware.csrf import CsrfViewMiddleware
 
 from txstore.errors import StoreError
@@ -42,7 +42,7 @@ class BrowserOnlyMixin:
         return super().__call__(request)  # type: ignore[misc]
 
 
-class SecurityHeaders(BrowserOnlyMixin, CSPMiddleware):
+class SecurityHeaders(BrowserOnlyMixin, ContentSecurityPolicyMiddleware):
     """Sets the headers that txstore/server/config/http.py defines. Behind TLS, it makes all cookies Secure."""
 
     def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
