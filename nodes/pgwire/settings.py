@@ -56,8 +56,8 @@ TRANSACTION_TIMEOUT = "transaction_timeout"
 # The client gets a ParameterStatus message whenever one of these changes.
 REPORTED = (
     "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
-    "IntervalStyle", "is_superuser", "server_encoding", "server_version", "session_authorization",
-    "standard_conforming_strings", "TimeZone",
+    "IntervalStyle", "is_superuser", "scram_iterations", "search_path", "server_encoding", "server_version",
+    "session_authorization", "standard_conforming_strings", "TimeZone",
 )  # fmt: skip
 
 # `_timeout` relies on the order, from the largest unit to the smallest.
@@ -178,6 +178,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     "default_tablespace": _fixed_value("", "|pg_default"),
     "extra_float_digits": ("1", _float_digits),
     "role": ("none", str),
+    "scram_iterations": _fixed_value("4096", "4096"),
     "xmloption": _fixed_value("content", "content"),
     "application_name": ("", str),
     "bytea_output": _fixed_value("hex", "hex"),

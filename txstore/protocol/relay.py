@@ -231,6 +231,8 @@ class EditRoles(Item):
     role: str  # as after SET ROLE
     sql: str
     start: int
+    pid: int  # of the session
+    address: str  # of its client
 
 
 class SignalBackend(Item):

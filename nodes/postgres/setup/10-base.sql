@@ -58,7 +58,7 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
     RETURN txstore_is_tuning(name) OR name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
         '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
-        '|quote_all_identifiers|xml.*|password_encryption|session_replication_role'
+        '|quote_all_identifiers|xml.*|password_encryption|scram_iterations|session_replication_role'
         '|shared_buffers|autovacuum|archive_mode|wal_level|max_wal_senders|max_worker_processes|logging_collector'
         '|autovacuum_max_workers|max_logical_replication_workers|max_replication_slots'
         '|track_(commit_timestamp|functions|io_timing|wal_io_timing))$');

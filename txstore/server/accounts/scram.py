@@ -130,15 +130,20 @@ def verifier_of(user: User) -> Verifier | None:
 
 
 def _saslprep(password: str) -> str:
-    """Applies SASLprep (RFC 4013). As in PostgreSQL, a password that it prohibits is used as it is."""
-    spaced = [" " if stringprep.in_table_c12(char) else char for char in password if not stringprep.in_table_b1(char)]
-    text = unicodedata.normalize("NFKC", "".join(spaced))
+    """Applies SASLprep (RFC 4013) as libpq and PostgreSQL do. A password that it prohibits is used as it is.
+
+    Unlike the RFC, they look for prohibited characters before they normalize. The zero-width space is in both tables of
+    the mapping, and becomes a space.
+    """
+    spaced = [" " if stringprep.in_table_c12(char) else char for char in password]
+    text = "".join([char for char in spaced if not stringprep.in_table_b1(char)])
     if not text or any(prohibits(char) for char in text for prohibits in _PROHIBITED):
         return password
     if any(map(stringprep.in_table_d1, text)):  # it is written from right to left
         is_pure = not any(map(stringprep.in_table_d2, text)) and all(map(stringprep.in_table_d1, text[0] + text[-1]))
-        return text if is_pure else password
-    return text
+        if not is_pure:
+            return password
+    return unicodedata.normalize("NFKC", text)
 
 
 def _sign(key: bytes, message: bytes) -> bytes:

@@ -301,7 +301,9 @@ async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> 
         raise not_alone(command.tag)
     if session.settings[guc.READ_ONLY] == "on":
         raise sql_error("25006", f"cannot execute {command.tag} in a read-only transaction")
-    edit = EditRoles(session.user.account, session.settings.context.role, command.sql, command.start)
+    role = session.settings.context.role
+    address = session.runner.endpoints.client_address
+    edit = EditRoles(session.user.account, role, command.sql, command.start, session.pid, address)
     for notice in await session.user.link.call(edit):
         session.warn("NOTICE", "00000", notice)
     return ResultSet(command.tag)
