@@ -25,6 +25,7 @@ class Application:
     steps: dict[str, str]  # shell commands by name, in their order
     source: str = ""  # a release whose source archive has files that its wheel lacks
     python: str = sys.executable
+    pip_options: list[str] = field(default_factory=list)
     debian: list[str] = field(default_factory=list)  # packages whose programs need no others
     known: dict[str, str] = field(default_factory=dict)  # the tests that may differ, with the reasons
 
@@ -61,7 +62,7 @@ class Application:
             return
         print(f"Installing {self.name}", flush=True)
         subprocess.run([self.python, "-m", "venv", "--clear", self._venv], check=True)
-        self._pip("install", "--no-compile", "--use-pep517", "--requirement", requirements)
+        self._pip("install", "--no-compile", "--use-pep517", *self.pip_options, "--requirement", requirements)
         if self.source:
             package = self.source.partition("==")[0]
             self._pip("download", "--no-deps", "--no-binary", package, "--dest", self._venv, self.source)
