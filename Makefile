@@ -208,7 +208,7 @@ coordination: test-tools compiled
 reset: venv
 	@$(PYTHON) manage.py reset
 
-fresh:
+fresh: venv
 	sh tests/e2e/fresh_root.sh
 
 image: packages long-packages test-tools

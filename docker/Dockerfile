@@ -1,13 +1,10 @@
 # All programs of txstore share this image, and a container's command selects one (docs/how-to/docker.md).
-FROM docker.io/library/debian:bookworm-slim AS base
-RUN apt-get update && \
-    apt-get install -y --no-install-recommends ca-certificates python3 && \
-    rm -rf /var/lib/apt/lists/*
+FROM docker.io/library/python:3.14-slim-bookworm AS base
 
 # This stage keeps the compiler out of the image.
 FROM base AS build
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends gcc python3-dev python3-venv
+    apt-get install -y --no-install-recommends gcc libc6-dev
 WORKDIR /opt/txstore
 COPY requirements.txt ./
 RUN python3 -m venv .venv && \

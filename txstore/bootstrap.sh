@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs what this project needs before its Python code can run.
 #
-#   bootstrap.sh python            name a missing Python or venv, change nothing
+#   bootstrap.sh python            name a missing Python, venv or compiler, change nothing
 #   bootstrap.sh venv FILE         the above, then .venv with the packages that FILE pins
 #   bootstrap.sh packages NAME...  install Debian packages as root, or list the missing ones
 #
@@ -13,6 +13,7 @@ set -eu
 cd "$(dirname "$0")/.."
 read -r version <.python-version
 is_new="import sys; sys.exit(sys.version_info < (${version%.*}, ${version#*.}))"
+is_pinned="import sys; sys.exit(sys.version_info[:2] != (${version%.*}, ${version#*.}))"
 
 needs() {
     echo "$1" >&2
@@ -31,17 +32,28 @@ find_python() {
     done
 }
 
-check_python() {
+# Sets `python` to the one that makes .venv.
+choose_python() {
     # Debian ships the module venv without what it needs to put pip into a new environment.
     python=$(find_python "$is_new" 'import venv, ensurepip')
-    [ -z "$python" ] || return 0
+    [ -n "$python" ] || report_missing_python
+    "$python" -c "$is_pinned" || command -v gcc >/dev/null ||
+        needs "txstore needs Python $version, or gcc to build a package for $python." "apt-get install gcc libc6-dev"
+}
+
+report_missing_python() {
     python=$(find_python "$is_new")
     [ -z "$python" ] || needs "txstore needs the venv module of $python." "apt-get install python3-venv"
     echo "txstore needs Python $version or newer. If your distribution has none, conda-forge has it, without root:" >&2
-    echo "    micromamba create -p ~/python$version -c conda-forge python=$version" >&2
+    echo "    micromamba create -y -p ~/python$version -c conda-forge python=$version" >&2
     echo "    export SYSTEM_PYTHON=~/python$version/bin/python" >&2
     echo "docs/how-to/install.md#python names other ways." >&2
     exit 2
+}
+
+# Fails if .venv is missing or was moved, or if its Python is gone or too old.
+has_venv() {
+    .venv/bin/python -c "import pip; $is_new" 2>/dev/null
 }
 
 wanted_state() {
@@ -50,12 +62,9 @@ wanted_state() {
 }
 
 make_venv() {
-    check_python
-    # An environment is made anew if it was moved, or if its Python is gone or too old.
-    if ! .venv/bin/python -c "import pip; $is_new" 2>/dev/null; then
-        echo "Making .venv with $("$python" -V)"
-        "$python" -m venv --clear .venv
-    fi
+    choose_python
+    echo "Making .venv with $("$python" -V)"
+    "$python" -m venv --clear .venv
 }
 
 install_requirements() {
@@ -101,9 +110,9 @@ install_packages() {
 command=$1
 shift
 case "$command" in
-python) check_python ;;
+python) has_venv || choose_python ;;
 venv)
-    make_venv
+    has_venv || make_venv
     install_requirements "$1"
     ;;
 packages) check_packages "$@" ;;

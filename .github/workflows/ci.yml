@@ -19,10 +19,10 @@ jobs:
     timeout-minutes: 45
     container:
       # The system tests install Debian 12's packages, and mount small disks.
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --privileged --init
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make python3-venv
+      - run: apt-get update && apt-get install -y --no-install-recommends git make
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
@@ -33,6 +33,9 @@ jobs:
     timeout-minutes: 10
     steps:
       - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: make site
       - uses: actions/upload-artifact@v4
         with:
@@ -49,10 +52,10 @@ jobs:
     timeout-minutes: 350
     container:
       # These also run podman and network namespaces.
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --privileged --init
     steps:
-      - run: apt-get update && apt-get install -y --no-install-recommends ca-certificates git make python3-venv
+      - run: apt-get update && apt-get install -y --no-install-recommends git make
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"
       - run: make ${{ matrix.target }}

@@ -36,4 +36,6 @@ class GuardedAdmin(ModelAdmin):
         may_change = self.has_change_permission(request)
         actions: dict[str, Any] = super().get_actions(request, *args, **kwargs)
         # Each action is (function, name, description).
-        return {name: each for name, each in actions.items() if may_change or hasattr(each[0], "allowed_permissions")}
+        return {
+            name: action for name, action in actions.items() if may_change or hasattr(action[0], "allowed_permissions")
+        }

@@ -1,7 +1,7 @@
 #!/bin/sh
-# `debian_root.sh ROOT [PACKAGE,...]` creates a Debian root with these packages.
+# `debian_root.sh ROOT [PACKAGE,...]` creates a Debian root with these packages, and with micromamba to install Python.
 #
-# It copies only this machine's settings for the package mirrors. It needs root and debootstrap.
+# It copies only this machine's settings for the package mirrors. It needs root, debootstrap and .venv.
 set -eu
 
 if [ "$(id -u)" != 0 ] || ! command -v debootstrap >/dev/null; then
@@ -17,6 +17,9 @@ debootstrap --variant=minbase ${2:+--include="$2"} bookworm "$root" >"$log" 2>&1
     exit 1
 }
 echo force-unsafe-io >"$root/etc/dpkg/dpkg.cfg.d/no-sync"  # as in the image debian:bookworm-slim
+programs=$(cd "$(dirname "$0")/../.." &&
+    .venv/bin/python -c 'from tests.support.programs import installed; print(installed("micromamba", "micromamba"))')
+install "$programs/micromamba" "$root/usr/local/bin"
 cp /etc/resolv.conf "$root/etc/resolv.conf"
 rm -f "$root"/var/cache/apt/archives/*.deb
 # A mirror may have a private authority. The package ca-certificates takes it from the second folder.

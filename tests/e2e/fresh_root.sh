@@ -1,5 +1,5 @@
 #!/bin/sh
-# Tests the installation in a new Debian root that has only make. Each missing package must be named, with exit code 2
+# Tests the installation in a new Debian root that has only make and micromamba. Each missing package must be named, with exit code 2
 # and no changes. Once they are installed, `make up`, the tour and `make test` must work for an ordinary user.
 #
 #   fresh_root.sh [TARGET...]    make targets to run at the end instead of `test`
@@ -31,7 +31,7 @@ inside() {
         exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 sh -c "cd /srv/txstore && $1"' "$root" "$1"
 }
 
-as_user() { inside "exec setpriv --reuid ada --regid ada --clear-groups --reset-env $1"; }
+as_user() { inside "exec setpriv --reuid ada --regid ada --clear-groups --reset-env env SYSTEM_PYTHON=${python:-} $1"; }
 
 step() { printf '\n== %s\n' "$1"; }
 
@@ -55,13 +55,16 @@ tar -C "$checkout" --exclude=./.venv --exclude=./var --exclude=./.git --exclude=
     --exclude='.*_cache' -cf - . | tar -C "$root/srv/txstore" --no-same-owner -xf -
 inside "useradd --create-home ada && chown -R ada: ."
 
-refuses "make up" "apt-get install python3 python3-venv"
-refuses "make test" "apt-get install python3 python3-venv"
-step "python3 alone"
-inside "apt-get update -qq && apt-get install -y -qq --no-install-recommends python3" >/dev/null 2>&1
-refuses "make up" "apt-get install python3-venv"
-step "python3-venv"
-inside "apt-get install -y -qq --no-install-recommends python3-venv" >/dev/null 2>&1
+version=$(cat "$checkout/.python-version")
+get_python="micromamba create -y -p ~/python$version -c conda-forge python=$version"
+refuses "make up" "$get_python"
+refuses "make test" "$get_python"
+step "Debian's own Python is too old"
+inside "apt-get update -qq && apt-get install -y -qq --no-install-recommends python3-venv" >/dev/null 2>&1
+refuses "make up" "$get_python"
+step "$get_python"
+as_user "sh -c '$get_python'" >/dev/null
+python=$(inside "echo ~ada")/python$version/bin/python
 refuses "make test-system" "sudo apt-get install --no-install-recommends"
 
 step "make up"

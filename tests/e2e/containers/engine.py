@@ -1,7 +1,7 @@
 """Runs podman with its own storage in `build/containers`, which keeps the layers for the next run. It needs root.
 
-The tests reach no registry. So the images that docker/ takes from one are made from Debian's packages, under the same
-names.
+The tests reach no registry. So the images that docker/ takes from one are made from the packages of Debian and
+conda-forge, under the same names.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ from tests.support.waiting import eventually
 FOLDER = ROOT / "build" / "containers"
 RUNTIME_FOLDER = Path("/run/txstore-containers")  # a socket needs a short path
 SOCKET = RUNTIME_FOLDER / "podman.sock"
-DEBIAN = "docker.io/library/debian:bookworm-slim"
+DEBIAN = "localhost/debian-root"
+PYTHON_VERSION = (ROOT / ".python-version").read_text().strip()
 
 # These settings need no systemd, and no limits above those of an ordinary process.
 CONTAINERS_CONF = f"""
@@ -42,6 +43,11 @@ STORAGE_CONF = f"""
 driver = "overlay"
 graphroot = "{FOLDER}/storage"
 runroot = "{RUNTIME_FOLDER}"
+"""
+PYTHON = f"""
+FROM {DEBIAN}
+RUN micromamba create -y -p /opt/python -c conda-forge python={PYTHON_VERSION} && micromamba clean -y --all
+ENV PATH=/opt/python/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 """
 SERVERS = f"""
 FROM {DEBIAN}
@@ -105,8 +111,10 @@ def _make_base_images() -> None:
             run("tar", "-C", f"{folder}/root", "-cf", f"{folder}/root.tar", ".")
             run("podman", "import", "--change=ENV CC=quick-gcc", f"{folder}/root.tar", DEBIAN)
     services = yaml.safe_load((ROOT / "docker/compose.yaml").read_text())["services"]
+    images = {services[service]["image"]: instructions for service, instructions in STAND_INS.items()}
+    images[f"docker.io/library/python:{PYTHON_VERSION}-slim-bookworm"] = PYTHON
     with tempfile.TemporaryDirectory() as folder:
         dockerfile = Path(folder, "Dockerfile")
-        for service, instructions in STAND_INS.items():
+        for image, instructions in images.items():
             dockerfile.write_text(instructions)
-            build(services[service]["image"], dockerfile, dockerfile.parent)
+            build(image, dockerfile, dockerfile.parent)

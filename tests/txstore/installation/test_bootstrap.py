@@ -15,6 +15,7 @@ SCRIPT = "txstore/bootstrap.sh"
 VERSION = (ROOT / ".python-version").read_text().strip()
 TOO_OLD = "exit 1"
 WITHOUT_VENV = 'case "$2" in *ensurepip*) exit 1 ;; esac'
+NEWER_THAN_PINNED = 'case "$2" in *!=*) exit 1 ;; esac'
 
 
 @pytest.fixture
@@ -52,6 +53,7 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
         (None, f"-c conda-forge python={VERSION}\n"),
         (TOO_OLD, f"-c conda-forge python={VERSION}\n"),
         (WITHOUT_VENV, "apt-get install python3-venv"),
+        (NEWER_THAN_PINNED, "apt-get install gcc"),
     ],
 )
 def test_an_unsuitable_python_is_reported_and_nothing_is_created(project, command, python, line):
@@ -83,6 +85,19 @@ def test_the_system_python_is_preferred_if_it_is_suitable(project, system, chose
         fake(project, "python3", f"{system}\n{fake_python('system')}", "system")
     fake(project, "python3", fake_python("path"))
     assert f"Making .venv with {chosen}\n" in run(project, "venv").stdout
+
+
+def test_a_newer_python_is_taken_if_there_is_a_compiler(project):
+    fake(project, "python3", NEWER_THAN_PINNED)
+    fake(project, "gcc", "")
+    assert run(project, "python").returncode == 0
+
+
+@pytest.mark.parametrize(("python", "status"), [("exit 0", 0), (TOO_OLD, 2)])
+def test_no_other_python_is_needed_once_the_environment_has_a_suitable_one(project, python, status):
+    (project / "checkout/.venv/bin").mkdir(parents=True)
+    fake(project, "python", python, "checkout/.venv/bin")
+    assert run(project, "python").returncode == status
 
 
 def test_installed_packages_need_no_action(project):
