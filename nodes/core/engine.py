@@ -352,6 +352,15 @@ class Engine(Store, Evaluator, Protocol):
     def defined_at(self, table: int) -> int:
         """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
 
+    def ids_named(self, name: str) -> list[int]:
+        """Returns the ids of the entries that may have had that name, as far as the history reaches."""
+
+    def definitions_since(self, table: int, ts: int) -> list[TableLifetime]:
+        """Returns the definitions that an entry had at `ts` and later, each with the time during which it held.
+
+        Raises SnapshotTooOld if one of them is no longer kept.
+        """
+
     def lifetimes(self) -> list[TableLifetime]:
         """Returns all entries, including the dropped ones whose rows are still kept."""
 

@@ -18,7 +18,6 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
-from msgspec.structs import replace
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import StalePlan
@@ -31,7 +30,6 @@ from nodes.sql import feed
 from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPhase, FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
-from nodes.sql.privileges import privileges_for_past
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, LockMode, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
 from txstore.protocol import notifications
@@ -221,11 +219,12 @@ class FeedServer:
         ts = until or await self._timestamp(AsOf(), deadline)
         table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
-        # The role must also be allowed to read the earlier tables that this one has replaced.
-        for earlier in [stream.table for stream in streams if stream.table.id != table.id]:
-            privileges = privileges_for_past(earlier, table)
-            gateway.statements.authorizer.check_feed(replace(table, privileges=privileges), request)
-        merge = MergeChanges(table.id, streams[0].columns if streams else feed.columns_of(table), [], ts, request.limit)
+        lifetimes = self._catalog.lineage.since(table, position)
+        unreadable = gateway.statements.authorizer.unreadable_spans(lifetimes, request, position.ts)
+        # A position within a commit has a key, so a forged one could search for the keys of that commit.
+        feed.refuse_unreadable(unreadable, position.ts, position.ts + bool(position.phase))
+        columns = streams[0].columns if streams else feed.columns_of(table)
+        merge = MergeChanges(table.id, columns, [], ts, request.limit, unreadable=unreadable)
         for count, stream in enumerate(streams):
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES
             # The page cannot end before a stream of UPSERTS, because the merge joins them with the DELETES before.

@@ -54,7 +54,7 @@ from nodes.recorders.trace import AttemptRecord, text_of
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
-from nodes.sql.privileges import DENIED_WRITE
+from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
 from nodes.sql.schema import Fragment, OnCommit, TableDef
 from txstore.errors import (
     UNDEFINED_TABLE,
@@ -364,6 +364,7 @@ class OneShotRequest:
             self.bounds = await plan(ts)
         except BadRequest as error:
             if not self.bounds or error.info.sqlstate != UNDEFINED_TABLE:
+                _explain_denial(error, ts)
                 raise
             message = f"{error} in the snapshot at {ts}, because it was created later; read at a later time"
             raise SnapshotTooOld(message, sqlstate=UNDEFINED_TABLE, statement=error.info.statement) from None
@@ -383,12 +384,17 @@ class OneShotRequest:
         snapshot.is_single_statement = len(self.bounds) == 1
         if not (request.needs_snapshot_ts or request.session_token or request.max_staleness_ms):
             snapshot.mode = ReadMode.LATEST
+        roles = gateway.catalog.table(ROLES_ENTRY) if catalog_ts else None
         try:
             results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
-        except StoreError:
+        except StoreError as error:
             self._refuse_older_schema(snapshot.ts)
+            self._refuse_newer_roles(roles)
+            if gateway.catalog.changed_at > catalog_ts > 0:
+                _explain_denial(error, catalog_ts)
             raise
         self._refuse_older_schema(snapshot.ts)
+        self._refuse_newer_roles(roles)
         if not self.is_on_system_table():
             self._host.counts.add(Tally.READ)
         if self._as_of is not None:
@@ -411,15 +417,29 @@ class OneShotRequest:
         if self.request.max_staleness_ms and ts and self._cancelled is None and self._is_planned_after(ts):
             raise SnapshotTooOld(f"the schema has changed since {ts}")
 
+    def _refuse_newer_roles(self, roles: TableDef | None) -> None:
+        """Raises StalePlan if code has read the past, and the entry of the `roles` has changed meanwhile.
+
+        All workers share the roles of the embedded PostgreSQL, so the code may have used a membership that its past
+        catalog did not withhold yet (nodes/sql/past_privileges.py).
+        """
+        catalog = self._gateway.catalog
+        if roles is None or not self.user or self._cancelled is not None or catalog.table(ROLES_ENTRY) == roles:
+            return
+        if any(bound.gathered is not None and bound.gathered.plan.runs_code for bound in self.bounds):
+            raise StalePlan(0)
+
     def _is_planned_after(self, ts: int) -> bool:
-        """Returns whether the plans may rely on names or definitions that did not hold at the snapshot `ts`.
+        """Returns whether the plans may rely on names, definitions or privileges that did not hold at `ts`.
 
         That is so if the schema has changed since, and a plan depends on the whole catalog (`bound.catalog`), on an
         entry that has changed, or on the absence of a name that existed then.
         """
         catalog = self._gateway.catalog
         return catalog.changed_at > ts and any(
-            bound.catalog >= 0 or catalog.has_changed(bound.entry_ids, ts) or catalog.had_any(bound.absent, ts)
+            bound.catalog >= 0
+            or catalog.has_changed([*bound.entry_ids, *bound.granting_ids], ts)
+            or catalog.had_any(bound.absent, ts)
             for bound in self.bounds
         )
 
@@ -786,3 +806,10 @@ class OneShotRequest:
 
 def _read_only() -> BadRequest:
     return BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
+
+
+def _explain_denial(error: StoreError, ts: int) -> None:
+    """Adds a hint to the error of a read at the past time `ts`, if that lacks a privilege."""
+    if error.info.sqlstate == "42501":
+        hint = f"A read of the past needs its privileges both today and at its time, which is {ts}."
+        error.info.detail = {"hint": hint, **error.info.detail}

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.catalog.databases import Catalogs, suffix_of
+from nodes.postgres.catalog.databases import Catalogs, PastRead, suffix_of
 from nodes.postgres.client.builds import BUILD_SQL
 from nodes.postgres.client.connection import PostgresConnection, PostgresLost
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
@@ -25,6 +25,7 @@ from nodes.postgres.planning.templates import make_template
 from nodes.postgres.server.confinement import missing_features
 from nodes.sql.binding import Binder
 from nodes.sql.databases import database_def
+from nodes.sql.past_privileges import Reader
 from nodes.sql.plan import BoundStatement, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
@@ -141,14 +142,17 @@ class _WorkerState:
         self.database = None
         self.on_connected(connection.pid, [database.connection.pid for database in self._open.values()])
 
-    def read_catalogs(self, evaluator: Evaluator, catalog_ts: int) -> Catalogs:
+    def read_catalogs(
+        self, evaluator: Evaluator, catalog_ts: int, context: StatementContext = DEFAULT_CONTEXT
+    ) -> Catalogs:
         """Returns the catalogs as of `catalog_ts`, or the current ones if it is 0, and reads them again if they have
-        changed. It also disconnects from the databases that were dropped.
+        changed. Past ones have the privileges for the roles of the `context`. It also disconnects from the databases
+        that were dropped.
         """
-        is_for_tools = bool(catalog_ts and self.database_name)
-        if not self.catalogs.is_current(evaluator, catalog_ts, is_for_tools):
+        past = PastRead(catalog_ts, Reader.of(context), bool(self.database_name)) if catalog_ts else None
+        if not self.catalogs.is_current(evaluator, past):
             with self.maintenance():
-                self.catalogs.read(evaluator, catalog_ts, is_for_tools)
+                self.catalogs.read(evaluator, past)
             suffixes = {suffix_of(database_def(entry)) for entry in self.catalogs.databases}
             self._close([key for key in self._open if key[1] not in suffixes and not catalog_ts])
         return self.catalogs
@@ -159,7 +163,7 @@ class _WorkerState:
         """Returns the embedded database for a task, in step with the catalog. The arguments are those of
         `with_database`.
         """
-        catalog = self.read_catalogs(evaluator, catalog_ts).of(context, layer)
+        catalog = self.read_catalogs(evaluator, catalog_ts, context).of(context, layer)
         database = self.connected(database_def(catalog.entries.database))
         database.wait_for_vacuum()
         # Past entries keep their versions when their privileges change, so plans for them need the catalog's version.

@@ -484,6 +484,7 @@ class Binder:
             tuple([position for position, column in enumerate(plan.columns) if types.decoder(column.type)])
         )
         self._grants = plan.grants if _is_checked_first(plan) else []
+        self._granting_ids = tuple([id for _, id, _ in plan.grants])
         self._has_integer_literals = _has_integer_literals(plan)
         self.pushdown: SearchBinder | InsertBinder | None = None
         if isinstance(plan.pushdown, SearchPlan):
@@ -528,6 +529,7 @@ class Binder:
             if bound.gathered is not None:
                 bound.gathered.absent = plan.absent
         bound.grants = self._grants
+        bound.granting_ids = self._granting_ids
         bound.zone = plan.times.zone
         bound.outline = plan.outline
         bound.wanted_indexes = plan.wanted_indexes

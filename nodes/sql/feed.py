@@ -28,6 +28,8 @@ from txstore.protocol.requests import Column, Value
 
 PAGE_BYTES = 2 << 20
 
+type Span = tuple[int, int]  # the timestamps from the first one on, and below the second
+
 _POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab])_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
 _decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
@@ -88,6 +90,17 @@ def after_empty(page: msgspec.Raw) -> FeedPosition | None:
 
 def invalid_position() -> BadRequest:
     return BadRequest("the position is garbled: send that of a page unchanged", sqlstate="22023")
+
+
+def refuse_unreadable(unreadable: list[Span], first: int, last: int) -> None:
+    """Raises BadRequest if a timestamp from `first` to `last` lies in a span in which the role could not read."""
+    for start, end in unreadable:
+        if start <= last and first < end:
+            raise BadRequest(
+                f"permission denied for the changes at {max(first, start)}, when the role could not read the table: "
+                "read the whole table, and follow it from that snapshot",
+                sqlstate="42501",
+            )
 
 
 class FeedStream(NamedTuple):
@@ -251,7 +264,8 @@ def _order(change: _RawChange) -> _Order:
 
 class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     """Turns the answers of all shards, which have read up to the snapshot `ts`, into an encoded `Changes`. The first
-    stream that was not read begins at the position `unread`."""
+    stream that was not read begins at the position `unread`. During the `unreadable` spans, the client's role lacked
+    the privileges for the feed."""
 
     result_type: ClassVar[Any] = msgspec.Raw
 
@@ -261,14 +275,20 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     ts: int
     limit: int
     unread: FeedPosition | None = None
+    unreadable: list[Span] = []
 
     @property
     def size(self) -> int:
         return sum([memoryview(rows).nbytes for response in self.responses for rows in response.rows])
 
     def run(self, evaluator: object = None) -> msgspec.Raw:
-        """Returns the encoded page. Unless a single transaction fills it, it ends with a whole transaction."""
+        """Returns the encoded page. Unless a single transaction fills it, it ends with a whole transaction.
+
+        Raises BadRequest if the role could not read the table just before or just after one of its changes.
+        """
         selected, next_ts = self._first_changes()
+        for commit_ts in sorted({change.commit_ts for change in selected}) if self.unreadable else ():
+            refuse_unreadable(self.unreadable, commit_ts - 1, commit_ts)
         if not next_ts:
             end = FeedPosition(self.ts, self.table)
         elif not selected:

@@ -565,6 +565,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
     effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
+    granting_ids: tuple[int, ...] = ()  # the ids of the entries in `Plan.grants`
     generic_text: str = ""  # see `Plan`
     # The statistics count it under these four. They are those of its `Statement`.
     database: str = ""

@@ -1,7 +1,8 @@
 """Looks up roles, and says which privileges hold for an entry of the catalog (decision 020 in docs/decisions/).
 
 PostgreSQL checks the privileges of statements. This module serves where it cannot: for connections, feeds, schema
-changes and reads of the past. Roles are ids. An *ACL* is a tuple of grants, or None for PostgreSQL's defaults.
+changes and reads of the past (past_privileges.py). Roles are ids. An *ACL* is a tuple of grants, or None for
+PostgreSQL's defaults.
 
 One entry of the catalog has all roles. A cluster that stores no users lacks it, and there every user is ADMIN.
 
@@ -18,7 +19,6 @@ from msgspec.structs import replace
 
 from nodes.sql.schema import ALL_APPLICATIONS, BIGINT, ROUTINES, ColumnDef, EntryKind, IndexDef, RolesDef, TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
 from txstore.protocol.roles import (
     ADMIN,
@@ -80,6 +80,11 @@ class Roles:
             self._memberships[role] = memberships(self.by_id, role)
         return self._memberships[role]
 
+    def within(self, role: int, database: TableDef) -> frozenset[int]:
+        """Works like `of`, but includes pg_database_owner if the role has the privileges of the database's owner."""
+        own_roles = self.of(role)
+        return own_roles | {DATABASE_OWNER} if database.privileges.owner in own_roles else own_roles
+
     def is_member(self, role: int, other: int) -> bool:
         """Returns whether `role` has the privileges of `other`."""
         return other in self.of(role) or ADMIN in self.of(role)
@@ -121,10 +126,11 @@ class Roles:
         It does not know that everybody may by default use types and routines, for which `with_default_acl` writes out
         the ACL.
         """
-        effective = self.effective(entry.privileges)
-        own_roles = self.of(role)
-        if database.privileges.owner in own_roles:
-            own_roles |= {DATABASE_OWNER}
+        return self.allows(role, privilege, self.effective(entry.privileges), database)
+
+    def allows(self, role: int, privilege: str, effective: Privileges, database: TableDef) -> bool:
+        """Works like `holds`, for an object with these `effective` privileges."""
+        own_roles = self.within(role, database)
         if ADMIN in own_roles or (READ_ALL in own_roles and privilege in ("SELECT", "USAGE")):
             return True
         if effective.acl is None:
@@ -225,88 +231,3 @@ def _reassigned(grant: Grant, new_owners: dict[int, int]) -> Grant:
         grantee=new_owners.get(grant.grantee, grant.grantee),
         grantor=new_owners.get(grant.grantor, grant.grantor),
     )
-
-
-def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool) -> list[TableDef]:
-    """Returns the `past` entries with today's roles, owners and privileges, for a read of an old snapshot.
-
-    With `is_for_tools`, the entries keep the owners and privileges of their snapshot, which a dump must show. That is
-    safe, because the embedded database that answers tools such as pg_dump never gets rows.
-    """
-    by_name = {entry.name: entry for entry in past}
-    current = {entry.first_id or entry.id: entry for entry in today}
-    pairs = [] if is_for_tools else [(old, current.get(old.first_id or old.id)) for old in past]
-    reshaped = {namespace_of(old.name) for old, new in pairs if new and _may_have_lost_column(old, new)}
-    for old, new in pairs:
-        privileges = privileges_for_past(old, new, namespace_of(old.name) in reshaped)
-        if privileges != old.privileges:
-            by_name[old.name] = replace(old, privileges=privileges)
-    # The roles and the grants on `public` are today's, even if they had no entry then. `public` keeps its past script.
-    for entry in today:
-        if entry.name == ROLES_ENTRY or (
-            entry.kind == EntryKind.SCHEMA and entry.local_name == PUBLIC_SCHEMA and not is_for_tools
-        ):
-            past_entry = (
-                public_schema(by_name.get, namespace_of(entry.name)) if entry.kind == EntryKind.SCHEMA else entry
-            )
-            by_name[entry.name] = (
-                entry if past_entry.script == entry.script else replace(entry, script=past_entry.script)
-            )
-    return list(by_name.values())
-
-
-def _may_have_lost_column(old: TableDef, new: TableDef) -> bool:
-    """Returns whether the old version of a table may have a column that today's lacks. After a copy, which changes the
-    id, the positions cannot tell.
-    """
-    return old.kind == EntryKind.TABLE and (old.id != new.id or not set(old.visible).issubset(new.visible))
-
-
-def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped: bool = False) -> Privileges:
-    """Returns the privileges that hold for reading the `old` version of an entry, which is `new` today, or None if
-    dropped.
-
-    Today's privileges count, except where they could show more than they were meant to:
-
-    - Nobody can revoke anything on a dropped object, so only its owner keeps it.
-    - A view or a function may have shown more with its old definition, or with the old columns of any table
-      (`are_tables_reshaped`).
-    - A column's name may have meant another column.
-    """
-    then = old.privileges
-    if new is None:
-        return _narrowed(old, ())
-    now = new.privileges
-    if old.version == new.version:
-        return now
-    if old.kind == EntryKind.TABLE:
-        same_columns = {
-            old.columns[position].name
-            for position in old.visible
-            if old.id == new.id and old.columns[position] == new.columns[position]
-        }
-        if now.acl and _may_have_lost_column(old, new):
-            # A grant from after the drop must not reveal the dropped column. So only the owners, and those who could
-            # read the table then, keep their grants.
-            readers = {
-                now.owner,
-                then.owner,
-                *[grant.grantee for grant in then.acl or () if "SELECT" in grant.privileges],
-            }
-            now = replace(now, acl=tuple([grant for grant in now.acl if grant.grantee in readers]))
-        return replace(now, columns=tuple([column_acl for column_acl in now.columns if column_acl[0] in same_columns]))
-    reads_as_owner = old.kind == EntryKind.VIEW or "SECURITY DEFINER" in old.script
-    shows_the_same = old.script == new.script and not (reads_as_owner and are_tables_reshaped)
-    if shows_the_same or then == now:
-        return now
-    return _narrowed(old, now.acl or ())
-
-
-def _narrowed(old: TableDef, kept: Acl) -> Privileges:
-    """Returns the old privileges with only the owner's grants, and those that are also among the `kept` ones."""
-    owner = old.privileges.owner
-    acl = old.privileges.acl
-    # By default, everybody may run a routine. So one that runs as its owner needs an explicit ACL.
-    if acl is None and old.kind in ROUTINES and "SECURITY DEFINER" in old.script:
-        acl = (Grant(owner, owner, "EXECUTE"),)
-    return Privileges(owner, acl and tuple([grant for grant in acl if grant.grantee == owner or grant in kept]))

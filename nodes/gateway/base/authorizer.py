@@ -14,13 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, auto
+from itertools import pairwise
 
 from msgspec.structs import replace
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
-from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
-from nodes.sql.schema import EntryKind, TableDef
+from nodes.sql.feed import Span
+from nodes.sql.privileges import PUBLIC_SCHEMA, ROLES_ENTRY, Roles, public_schema
+from nodes.sql.schema import UNCOMMITTED, EntryKind, TableDef, TableLifetime
 from txstore.errors import BadRequest
 from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
@@ -30,6 +32,7 @@ from txstore.protocol.requests import Statement, StatementContext
 from txstore.protocol.roles import (
     ADMIN,
     FIRST_USER,
+    NO_GRANTS,
     READ_ALL,
     READ_ALL_STATS,
     READER,
@@ -204,14 +207,37 @@ class Authorizer:
         That takes SELECT on the whole table, and USAGE on its schema.
         """
         role = self.connect(request.user, request.role_id, request.database)
-        lookup = self._catalog.table
-        database = require_database(lookup, request.database)
-        schemas = [
-            entry for entry in map(lookup, table.depends_on) if entry is not None and entry.kind == EntryKind.SCHEMA
-        ]
-        for checked in [*(schemas or [public_schema(lookup, database_def(database).namespace)]), table]:
-            if not self._roles.holds(role, "SELECT" if checked is table else "USAGE", checked, database):
-                raise denied(f"for {checked.kind} {checked.short_name or checked.name}")
+        database = require_database(self._catalog.table, request.database)
+        if (entry := _keeps_from_feed(self._roles, role, table, database, self._catalog.table)) is not None:
+            raise denied(f"for {entry.kind} {entry.short_name or entry.name}")
+
+    def unreadable_spans(self, tables: list[TableLifetime], request: ChangesRequest, ts: int) -> list[Span]:
+        """Returns the spans of time from `ts` on during which the user could not read a table's feed.
+
+        `tables` has the entries that have held its rows since then (`Lineage.since`). Raises SnapshotTooOld.
+        """
+        role = self._login(request.user, request.role_id)
+        if role == ADMIN:
+            return []
+        catalog = self._catalog
+        database = require_database(catalog.table, request.database)
+        own = catalog.definitions_since(ts, [lifetime.table.id for lifetime in tables])
+        names = {name for definition in own for name in definition.table.depends_on}
+        names |= {ROLES_ENTRY, database.name, database_def(database).namespace + PUBLIC_SCHEMA}
+        definitions = own + catalog.definitions_since(ts, [], names)
+        starts = sorted({ts, *[max(ts, definition.begin) for definition in definitions]})
+        spans = []
+        for start, end in pairwise([*starts, UNCOMMITTED]):
+            valid = [each.table for each in definitions if each.begin <= start < (each.end or UNCOMMITTED)]
+            by_name = {entry.name: entry for entry in valid if not entry.job_id}
+            by_id = {entry.id: entry for entry in by_name.values()}
+            table = next((by_id[each.table.id] for each in tables if each.table.id in by_id), None)
+            roles = self._roles.following(by_name.get(ROLES_ENTRY))
+            # A built-in database has no entry until it is changed.
+            then = by_id.get(database.id) or replace(database, privileges=NO_GRANTS)
+            if table is None or not roles.exists(role) or _keeps_from_feed(roles, role, table, then, by_name.get):
+                spans.append((start, end))
+        return spans
 
     def roles_version(self) -> RolesVersion:
         """Returns the version and the digest of this node's list of roles."""
@@ -228,6 +254,19 @@ class Authorizer:
             self._used = _uses(_lasting(list(self._catalog.objects)))
         may_write, name = max([self._used.get(role, (False, "")) for role in roles], default=(False, ""))
         return AccessSummary(name, may_write, self._roles.version)
+
+
+def _keeps_from_feed(
+    roles: Roles, role: int, table: TableDef, database: TableDef, lookup: Callable[[str], TableDef | None]
+) -> TableDef | None:
+    """Returns the database, schema or table on which the role lacks the privilege for the table's feed, or None."""
+    schemas = [entry for entry in map(lookup, table.depends_on) if entry is not None and entry.kind == EntryKind.SCHEMA]
+    needed = [
+        ("CONNECT", database),
+        *[("USAGE", schema) for schema in schemas or [public_schema(lookup, database_def(database).namespace)]],
+        ("SELECT", table),
+    ]
+    return next((entry for privilege, entry in needed if not roles.holds(role, privilege, entry, database)), None)
 
 
 def _lasting(entries: list[TableDef]) -> list[TableDef]:

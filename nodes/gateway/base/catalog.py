@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from nodes.core.engine import Engine
 from nodes.sql.databases import database_def, find_database
 from nodes.sql.feed import Lineage
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
@@ -83,6 +83,15 @@ class Catalog:
     def had_any(self, names: tuple[str, ...], ts: int) -> bool:
         """Returns whether an entry had one of these names at the timestamp `ts`."""
         return self._engine is not None and any(self._engine.had_name(name, ts) for name in names)
+
+    def definitions_since(self, ts: int, ids: Iterable[int], names: Iterable[str] = ()) -> list[TableLifetime]:
+        """Returns the definitions at `ts` and later of the entries that have one of these ids, or have had one of these
+        names. Raises SnapshotTooOld.
+        """
+        engine = self._engine
+        assert engine is not None, "the caller has found a table"
+        all_ids = {*ids, *[id for name in names for id in engine.ids_named(name)]}
+        return [definition for id in sorted(all_ids) for definition in engine.definitions_since(id, ts)]
 
     def table_of(self, table: int) -> TableDef | None:
         """Looks up an entry of any kind by its id."""

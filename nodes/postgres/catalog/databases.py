@@ -11,7 +11,7 @@ import json
 from collections import deque
 from itertools import takewhile
 from operator import eq
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import xxhash
@@ -21,7 +21,8 @@ from nodes.postgres.client.connection import FIRST_USER_ID, quote_literal
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.ddl.scripts import with_loadable_script
-from nodes.sql.privileges import Roles, past_catalog
+from nodes.sql.past_privileges import Reader, past_catalog
+from nodes.sql.privileges import Roles
 from nodes.sql.schema import NO_LAYER, SHARED_KINDS, CatalogLayer, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
@@ -144,28 +145,36 @@ class DatabaseCatalog:
             self._stored[entry.name] = entry
 
 
+class PastRead(NamedTuple):
+    """Selects the catalog as of the timestamp `ts`. The other fields are as in `past_catalog`."""
+
+    ts: int
+    reader: Reader
+    is_for_tools: bool
+
+
 class Catalogs:
     """Splits the store's catalog by database. Call `read` before the other methods."""
 
     def __init__(self) -> None:
         # The arguments of the last `read`, and the catalog's version at that time.
-        self._source: tuple[Evaluator, int, bool, int] | None = None
+        self._source: tuple[Evaluator, PastRead | None, int] | None = None
         self._version = 0
         self._committed = CommittedEntries()
         self._catalogs: dict[str, DatabaseCatalog] = {}  # by namespace
 
-    def is_current(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> bool:
+    def is_current(self, evaluator: Evaluator, past: PastRead | None) -> bool:
         """Returns whether a `read` with these arguments would change nothing."""
-        return self._source == (evaluator, catalog_ts, is_for_tools, evaluator.catalog_version)
+        return self._source == (evaluator, past, evaluator.catalog_version)
 
-    def read(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> None:
-        """Reads the catalog from the store of the system shard `s0`, as of `catalog_ts` unless that is 0."""
+    def read(self, evaluator: Evaluator, past: PastRead | None) -> None:
+        """Reads the catalog from the store of the system shard `s0`. Without `past`, it is today's."""
         version = evaluator.catalog_version
         entries = evaluator.tables()
-        if catalog_ts:
-            entries = past_catalog(evaluator.tables_at(catalog_ts), entries, is_for_tools)
+        if past is not None:
+            entries = past_catalog(evaluator.tables_at(past.ts), entries, past.reader, past.is_for_tools)
         changed = self._committed.replace(entries)
-        self._source = evaluator, catalog_ts, is_for_tools, version
+        self._source = evaluator, past, version
         self._version = version
         for namespace, catalog in list(self._catalogs.items()):
             catalog.outdated.update([entry.name for entry in changed if catalog.sees(entry)])

@@ -44,10 +44,9 @@ def check(
     PostgreSQL's executor, which checks the privileges.
     """
     _refuse_hidden_tables(query)
-    role = database.context.role_id
     # A view uses the privileges of its owner.
     has_views = any(entry.kind == EntryKind.VIEW and entry.privileges.owner != ADMIN for entry in loaded)
-    if role != ADMIN or has_views:
+    if {database.context.session_role_id, database.context.role_id} != {ADMIN} or has_views:
         roles_entry = database.entries.table(ROLES_ENTRY)
         plan.grants = [(ROLES_ENTRY, roles_entry.id if roles_entry else 0, database.roles.version)]
     if database.is_admin and not has_views:

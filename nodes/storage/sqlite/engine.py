@@ -142,6 +142,12 @@ class SqliteEngine(SqliteStore):
     def lifetimes(self) -> list[TableLifetime]:
         return self._tables.lifetimes()
 
+    def ids_named(self, name: str) -> list[int]:
+        return sorted(self._tables.ids_by_name.get(name, ()))
+
+    def definitions_since(self, table: int, ts: int) -> list[TableLifetime]:
+        return self._tables.definitions_since(table, ts)
+
     def knows_name(self, name: str) -> bool:
         return name in self._tables.ids_by_name
 

@@ -239,6 +239,23 @@ class SqliteTables:
         cached = self._tables.get(table)
         return 0 if cached is None else cached.versions[-1][1]
 
+    def definitions_since(self, table: int, ts: int) -> list[TableLifetime]:
+        """Returns the definitions that an entry had at `ts` and later, newest first. Raises SnapshotTooOld."""
+        cached = self._tables.get(table)
+        if cached is None:
+            return []
+        definitions: list[TableLifetime] = []
+        end = cached.dropped
+        for version, since in reversed(cached.versions):
+            if 0 < end <= ts:
+                break
+            definition = read_definition(self._connection, (table, version)) if definitions else cached.layout.table
+            if definition is None:
+                raise SnapshotTooOld(f"the time {ts} is too old: its schema is no longer kept; read at a later time")
+            definitions.append(TableLifetime(definition, since, end))
+            end = since
+        return definitions
+
     def lifetimes(self) -> list[TableLifetime]:
         """Returns all entries, including the dropped ones whose rows are still kept."""
         return [

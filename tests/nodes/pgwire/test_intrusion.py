@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from typing import Any
 
 import psycopg
@@ -159,13 +160,14 @@ def test_a_later_grant_does_not_show_a_dropped_column_in_the_past(server, admin,
     user = admin.execute("SELECT 'mallory'::regrole::oid").fetchone()[0] - FIRST_USER
     with server.cluster.client() as client:
         changes = client.in_database("intrusion").on_behalf_of(user).changes
+        granted = snapshot()
         admin.execute("ALTER TABLE people ALTER id TYPE text")
-        assert changes("people", after=before).changes
+        assert changes("people", after=granted).changes
         admin.execute("REVOKE SELECT ON people FROM mallory")
         admin.execute("ALTER TABLE people ALTER id TYPE text USING 'masked'")
         admin.execute("GRANT SELECT ON people TO mallory")
         with pytest.raises(BadRequest, match="permission denied"):
-            changes("people", after=before)
+            list(islice(client.in_database("intrusion").on_behalf_of(user).follow("people", after=granted), 3))
 
 
 def test_a_deadlock_shows_its_key_only_to_a_role_that_may_read_it(server, admin, mallory):

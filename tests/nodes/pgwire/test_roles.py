@@ -65,7 +65,7 @@ def test_a_revocation_holds_at_once_for_the_present_the_past_and_feeds(
 ) -> None:
     user = add_user(connection, "cleo") - FIRST_USER
     connection.execute("CREATE ROLE auditors ROLE cleo")
-    connection.execute("CREATE TABLE ledger (id int PRIMARY KEY)")
+    connection.execute("CREATE TABLE ledger (id int PRIMARY KEY); GRANT SELECT ON ledger TO auditors")
     with server.cluster.client(2) as client:
         ts = client.execute_many([("INSERT INTO ledger VALUES (1)", [])]).commit_ts
         cleo = client.on_behalf_of(user)
@@ -75,9 +75,8 @@ def test_a_revocation_holds_at_once_for_the_present_the_past_and_feeds(
             found = {sqlstate(cleo.submit, Request([Statement("TABLE ledger")], **each)) for each in options}
             return found | {sqlstate(cleo.changes, "ledger", ts)}
 
-        assert reads() == {DENIED}
+        assert reads() == {None}
         for sql, expected in (
-            ("GRANT SELECT ON ledger TO auditors", None),
             ("REVOKE auditors FROM cleo", DENIED),
             ("GRANT auditors TO cleo", None),
             ("ALTER ROLE auditors RENAME TO reviewers", None),
