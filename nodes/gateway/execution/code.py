@@ -91,7 +91,14 @@ class CodeExecutor(ExternalExecutor):
         self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs
+        self._clock_readings: list[int] = []  # the next run gets these times again
         self._has_guessed = False  # it has taken values of sequences before its first run
+
+    async def _run_and_check(self) -> GatherResult:
+        try:
+            return await super()._run_and_check()
+        finally:
+            self._limit_lock_waits(0)
 
     async def _run_at_any_size(self) -> GatherResult:
         """Repeats the run until one counts, writes its changes, and remembers the statement's footprint."""
@@ -121,7 +128,6 @@ class CodeExecutor(ExternalExecutor):
                 raise Restart(Reason.SEARCH_ABANDONED) from None
             raise
         finally:
-            self._limit_lock_waits(0)
             if self._is_external:
                 self._gateway.spool.delete(self._directory)
 
@@ -211,6 +217,7 @@ class CodeExecutor(ExternalExecutor):
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
         work.marked_tables = list(self._row_marks)
+        work.clock_readings = self._clock_readings
         self._discovery.drawn = set(ranges.blocks())
         task = EvaluateCode(EvaluateExternal(work, self._files, self._directory), self._is_external, self._discovery)
         run: CodeResult = await self._reads.compute(task)
@@ -221,6 +228,7 @@ class CodeExecutor(ExternalExecutor):
             self._gathered.unused = {**(self._gathered.unused or {}), **ranges.blocks()}
             self._ranges = None
         self._plan = self._gathered.plan = run.plan
+        self._clock_readings = run.result.clock_readings
         self._scan_count += len(run.plan.scans)
         self._gathered.entries = run.entries
         self._discovery = run.discovery
@@ -350,7 +358,7 @@ class CodeExecutor(ExternalExecutor):
             outcome.effects.append(Effect(EffectKind.DEFERS, "", None))
         if self._plan.written and self._bound.kind == PlanKind.SELECT:
             outcome.effects.append(Effect(EffectKind.WROTE_ROWS, "", None))
-        self.replay = run.replay
+        self.replay = [replace(step, lock_timeout_ms=run.lock_timeout_ms) for step in run.replay]
         outcome.result = extended(outcome.result, run.notices, []) if run.notices else outcome.result
         return outcome
 
@@ -360,6 +368,9 @@ class CodeExecutor(ExternalExecutor):
         """Sets the lock timeout that the code has asked for. 0 restores that of the statement."""
         if isinstance(access := self._reads.access, LockingAccess):
             access.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
+        self._gathered.lock_timeout_ms = timeout_ms or self._lock_timeout_ms  # for sequences
+        if self._ranges is not None:
+            self._ranges.lock_timeout_ms = self._gathered.lock_timeout_ms
 
     async def _lock_table(self, request: TableLockRequest) -> bool:
         """Carries out a LOCK TABLE of the code. Returns whether the lock is granted; only NOWAIT can make that False.
@@ -423,28 +434,48 @@ class CodeExecutor(ExternalExecutor):
         self._has_new_rows = False
         if run.chosen and not await self._lock_peeked(run.chosen):
             return True
+        with_rows = list[int]()
         for planning in sorted({scan.planning for scan in self._plan.scans}):
             try:
-                await self._read_scans_of(planning)
+                with_rows += await self._read_scans_of(planning)
             except LockNotAvailable as error:
                 self._pass_lock_error(run, planning, error)
+                waiting = [number for number, scan in enumerate(self._plan.scans) if scan.planning == planning]
+                self._keep_readings_before(run, with_rows + waiting)
                 return True
         self._known = self._discovery.known
-        await self._add_rows(run.result.dependent_reads)
+        must_draw_again = self._keep_readings_before(run, with_rows)
+        must_draw_again |= run.has_unrepeatable_values and bool(self._plan.scans)
+        if any(fetched is None or fetched.packed for fetched in await self._add_rows(run.result.dependent_reads)):
+            self._clock_readings = self._clock_readings[: run.readings_before_writes]
         for id in run.result.needed_tables:
             self._require_range_locks()
             await self._write_whole_to_files(self._position(id))
-        self._narrow_runs += int(self._has_new_rows)
+        self._narrow_runs += int(self._has_new_rows or must_draw_again)
         self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
-        if self._has_new_rows or not run.is_complete:
+        if self._has_new_rows or must_draw_again or not run.is_complete:
             self._forget_lock_errors()
-        return self._has_new_rows or bool(run.chosen)
+        return self._has_new_rows or must_draw_again or bool(run.chosen)
 
-    async def _read_scans_of(self, planning: int) -> None:
+    def _keep_readings_before(self, run: CodeResult, scans: list[int]) -> bool:
+        """Lets the next run repeat only the times from before the first of these scans, which have found rows.
+
+        A later time must be read again, because it must not be older than these rows and their locks. Returns whether
+        such a time may have chosen the rows of another scan. The run must not count then, whatever that has found, or
+        else the choices that find nothing would be favoured.
+        """
+        if not scans:
+            return False
+        kept = min([run.readings_before_scans[number] for number in scans])
+        self._clock_readings = self._clock_readings[:kept]
+        return max(run.readings_before_scans) > kept
+
+    async def _read_scans_of(self, planning: int) -> list[int]:
         """Reads the scans with this `Scan.planning`, round by round, so that the rows of earlier scans restrict later
-        ones.
+        ones. Returns the numbers of those that may have found rows.
         """
         by_scan: dict[int, Fetched] = {}
+        with_rows = []
         for round_scans in self._plan.rounds:
             numbers = [number for number in round_scans if self._plan.scans[number].planning == planning]
             plans = [await self._read_plan(number, by_scan) for number in numbers]
@@ -452,6 +483,9 @@ class CodeExecutor(ExternalExecutor):
                 if fetched is not None:
                     by_scan[number] = fetched
                     self._add_peeked(number, fetched)
+                if fetched is None or fetched.packed:
+                    with_rows.append(number)
+        return with_rows
 
     async def _read_plan(self, number: int, by_scan: dict[int, Fetched]) -> ReadPlan:
         """Plans the read of the scan with this `number`, given the rows of earlier scans."""

@@ -66,6 +66,7 @@ from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import LockMode, WaitPolicy
+from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
@@ -415,6 +416,9 @@ class GatherExecutor:
             work.seq_states = ranges.starts
             outcome = await self._compute(work, rows)
             has_files = has_files or outcome.spooled_pages > 0
+            # The times of the new rows stay. But among several rows, DO UPDATE could get one from before its lock.
+            if outcome.row_count <= 1 or "update" not in identifiers_in(plan.sql):
+                work.clock_readings = outcome.clock_readings
             if outcome.is_stale:
                 raise StalePlan(0)
             if outcome.error is not None and is_overflow(outcome.error):

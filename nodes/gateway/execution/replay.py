@@ -64,6 +64,7 @@ async def _run_steps(
     # Each step inherits the settings of the client's statement, but nothing that concerns its text.
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
     plain.random_seed = NO_SEED
+    plain.lock_timeout_ms = steps[0].lock_timeout_ms or statement.lock_timeout_ms
     plain.isolation = Isolation.SERIALIZABLE  # the code's own run has locked what it has searched
     plain.is_internal = plain.appends_timestamp = False
     try:

@@ -326,7 +326,7 @@ class SequenceRanges:
 
     def __init__(self, source: SequenceSource, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
         plan = gathered.plan
-        self._lock_timeout_ms = gathered.lock_timeout_ms
+        self.lock_timeout_ms = gathered.lock_timeout_ms
         self._source = source
         self._plan = plan
         self._deadline = deadline
@@ -379,7 +379,7 @@ class SequenceRanges:
     async def _read(self, sequence: TableDef, snapshot: ShardReads | None, context: ReadContext) -> SequenceState:
         """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""
         try:
-            return await self._source.take(sequence, 0, self._deadline, self._lock_timeout_ms)
+            return await self._source.take(sequence, 0, self._deadline, self.lock_timeout_ms)
         except StalePlan:
             if snapshot is None:
                 raise
@@ -420,7 +420,7 @@ class SequenceRanges:
         """Stores what `setval` has done, even if its statement has failed afterwards."""
         for _, sequence, end in self._changed(ends) if self._plan.sets_sequences else ():
             if end != (seen := self._seen.get(sequence.id)):
-                await self._source.set(sequence, end, seen, self._deadline, self._lock_timeout_ms)
+                await self._source.set(sequence, end, seen, self._deadline, self.lock_timeout_ms)
 
     def _changed(self, ends: list[SequenceState | None]) -> list[tuple[int, TableDef, SequenceState]]:
         """Returns (position, sequence, end state) for each sequence that the run may have changed.
@@ -442,9 +442,9 @@ class SequenceRanges:
         """
         sequence = self._plan.sequences[position][0]
         reserved = self._counts[position]
-        start = await self._source.take(sequence, count - reserved, self._deadline, self._lock_timeout_ms)
+        start = await self._source.take(sequence, count - reserved, self._deadline, self.lock_timeout_ms)
         if not reserved:
             self.starts[position] = start
         elif start != after(sequence, self.starts[position], reserved):
-            self.starts[position] = await self._source.take(sequence, count, self._deadline, self._lock_timeout_ms)
+            self.starts[position] = await self._source.take(sequence, count, self._deadline, self.lock_timeout_ms)
         self._counts[position] = count

@@ -135,6 +135,7 @@ class PostgresConnection:
         self.is_watched = False  # see `watch`
         self._refusal = ""  # the feature that the sandbox has refused
         self.effects: list[bytes] = []  # the encoded reports for session/effects.py
+        self.clock_readings: list[int] = []  # see setup/61-clock.sql
         self.missing_extensions: list[str] = []  # see builds.py
         self.routines: Container[str] = ()  # the names of the users' own routines
         self.store_database = ""  # the name by which the users know this database
@@ -216,6 +217,10 @@ class PostgresConnection:
         if notice.error_field(DiagnosticField.SQLSTATE) == b"TX001":
             if sandbox.is_raised_by("txstore_report", _field(notice, DiagnosticField.CONTEXT)):
                 self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
+            return ""
+        if notice.error_field(DiagnosticField.SQLSTATE) == b"TX007":
+            if sandbox.is_raised_by("txstore_read_clock", _field(notice, DiagnosticField.CONTEXT)):
+                self.clock_readings.append(int(_field(notice, DiagnosticField.MESSAGE_PRIMARY)))
             return ""
         # This is any other message that is not a tree.
         if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":

@@ -109,6 +109,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     touched: dict[int, bytes] = {}
     effects: list[Effect] = []
     cached_rows_read: list[int] = []  # from each table of the plan, if it has run on their copies (table_cache.py)
+    clock_readings: list[int] = []  # the first times that clock_timestamp() has returned, if the run may be repeated
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
@@ -142,6 +143,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     earlier_effects: list[Effect] = []
     explain_format: ExplainFormat = ExplainFormat.TEXT
     random_key: bytes = b""  # is secret, and makes the random values of all runs
+    clock_readings: list[int] = []  # of an earlier run; this one gets them again
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         plan = self.gathered.plan
@@ -202,6 +204,7 @@ class Evaluation:
         refuse_other_sessions([stored.table for stored in plan.tables], plan.context)
         database.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
         database.connection.effects.clear()
+        database.connection.clock_readings.clear()
         try:
             before = self._fill()
             outcome = self._execute(before)
@@ -216,6 +219,7 @@ class Evaluation:
                 filled[stored.table.sql_name] += self._added
             self._roll_back(filled)
         outcome.spooled_pages = self._spooled_pages
+        outcome.clock_readings = list(database.connection.clock_readings)
         if plan.sequences and before is not None and database.connection.is_open:
             outcome.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
             outcome.effects += effects.of_sequences(database.connection, plan, outcome.seq_states)
@@ -466,14 +470,16 @@ class Evaluation:
         return self._database.reads_catalogs(self._identifiers, self._used_entries())
 
     def _random_sql(self) -> str:
-        """Returns the statements that give all runs of this statement the same random values (decision 021).
+        """Returns the statements that give all runs of this statement the same random values and times (decision 021).
 
         The results of random() give its seed away, so that comes from another part of the key than the other values.
         """
         key = self._work.random_key
         seed = f"SET seed = {int.from_bytes(key[:8]) / 2**64}"
-        may_repeat = self._plan.runs_code or self._plan.resolves_conflicts or self._plan.has_effects
-        return f"{seed}; CALL txstore_set_random_key('\\x{key[8:].hex()}')" if may_repeat else seed
+        if not (self._plan.runs_code or self._plan.resolves_conflicts or self._plan.has_effects):
+            return seed
+        clock = f"CALL txstore_replay_clock(ARRAY{self._work.clock_readings}::int8[])"
+        return f"{seed}; CALL txstore_set_random_key('\\x{key[8:].hex()}'); {clock}"
 
     def _bodies_sql(self) -> str:
         """Returns the statement that shows a query the bodies of routines as they were written, or else ""."""

@@ -72,6 +72,8 @@ _COMPUTES_NAME = re.compile(
     r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
 )
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
+# No seed decides what these functions of pgcrypto return.
+_UNREPEATABLE = "^(gen_salt|pgp_..._encrypt.*)$"
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')  # in the text of a record
 
 
@@ -149,6 +151,11 @@ class CodeResult(msgspec.Struct, array_like=True):
     table_lock: TableLockRequest | None = None  # the run has stopped at this LOCK TABLE
     lock_timeout_ms: int = 0  # that the code has asked for
     may_catch_lock_errors: bool = False
+    # These count the readings of the clock before each scan of `plan`, the first written row, and the first table.
+    readings_before_scans: list[int] = []
+    readings_before_writes: int | None = None
+    readings_before_tables: int | None = None
+    has_unrepeatable_values: bool = False  # the next run would draw others
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -223,7 +230,7 @@ class _Run(Evaluation):
             return outcome
         database.connection.watch()
         database.recompile()
-        self._recorder = Recorder()
+        self._recorder = Recorder(database.connection.clock_readings)
         self._missing_functions = database.missing_functions  # its query must not get the client's search path
         outcome.result = self.run()
         outcome.notices = self._recorder.notices
@@ -572,8 +579,9 @@ class _Dependencies:
         else:
             planner.versions = {at: [version.row for version in of_table] for at, of_table in versions.items()}
         planner.add_writes([statement for statement, _ in statements])
-        for statement, executions in statements:
-            planner.add_scans(statement, None if discovery.reads_whole_tables else executions)
+        readings_before = list(self._recorder.readings_before.values())
+        for (statement, executions), readings in zip(statements, readings_before, strict=False):
+            planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
         planner.finish()
         self._add_sequences(locked_ids)
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
@@ -582,6 +590,10 @@ class _Dependencies:
         self._add_conflicts(None if self._recorder.is_bulk and not needs_details else versions, before)
         discovery.has_run_ddl |= discovery.is_replayed
         outcome.plan = planner.plan
+        outcome.readings_before_scans = planner.readings_before
+        outcome.readings_before_writes = self._recorder.readings_before_writes
+        outcome.readings_before_tables = min(readings_before, default=None)
+        outcome.has_unrepeatable_values = self._has_unrepeatable_values()
         outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
@@ -625,6 +637,14 @@ class _Dependencies:
             with self._deferring_refusals():
                 self._refuse_closed_tables([table])
                 self._outcome.table_lock = replace(request, table=without_ddl(table))
+
+    def _has_unrepeatable_values(self) -> bool:
+        """Returns whether the run has drawn random values that come from no seed of ours."""
+        if any("{SAMPLESCAN " in plan for plan in self._recorder.plans):
+            return True
+        ids = [id for id in self._recorder.functions if int(id) >= FIRST_USER_ID and not self._database.entry_of(id)]
+        query = f"SELECT FROM pg_proc WHERE oid = ANY({_ids(ids)}) AND proname ~ '{_UNREPEATABLE}'"
+        return bool(ids and self._database.connection.rows(query))
 
     def _needs_details(self, whole: set[int]) -> bool:
         """Returns whether more rows would be read without the report of each row and each execution."""
@@ -745,7 +765,7 @@ class _Dependencies:
         context = self._work.context
         if versions is None:
             for at in self._conflicting_tables():
-                planner.add_table(at)
+                planner.add_table(at, self._recorder.readings_before_writes or 0)
             return
         plan = replace(self._plan, resolves_conflicts=True)
         reads = list[ReadPlan]()

@@ -19,6 +19,7 @@ import msgspec
 
 from nodes.postgres.client.sandbox import PLANNED, Sandbox, is_raised_by, relations_in, utility_of
 from nodes.postgres.routines.locking import TableLockRequest
+from nodes.sql.gather.nested import Execution
 from txstore.errors import truncate_message
 
 MAX_EXACT_BYTES = 16 << 20  # of plans; beyond this their constants are dropped, so that whole tables are read
@@ -69,11 +70,15 @@ class Recorder(Sandbox):
     - `functions` has the ids of the functions that were called.
     - `physical` has the queries with system columns or TABLESAMPLE.
     - `notices` has the messages for the client.
+    - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
+      adds to that list during the run.
     """
 
-    def __init__(self) -> None:
-        # The constants of each execution map to the number that a probe has given its plan (`Scan.planning`), or to 0.
-        self.plans: dict[str, dict[tuple[str, ...], int] | None] = {}
+    def __init__(self, clock_readings: list[int]) -> None:
+        self.plans: dict[str, dict[tuple[str, ...], Execution] | None] = {}
+        self._clock_readings = clock_readings
+        self.readings_before: dict[str, int] = {}
+        self.readings_before_writes: int | None = None  # the same for the first version
         self.is_last_plan_new = False
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
@@ -137,6 +142,7 @@ class Recorder(Sandbox):
         self._bytes += len(shape) if self.is_last_plan_new else 0
         role, planning = self._planning.pop(len(stack), ("", 0))
         self.planners.setdefault(shape, set()).add(role)
+        self.readings_before.setdefault(shape, len(self._clock_readings))
         executions = self.plans.setdefault(shape, {})
         scans = has_scan(shape)
         self._plan_count += 1
@@ -145,7 +151,7 @@ class Recorder(Sandbox):
         if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not scans:
             self.plans[shape] = None
         elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
-            executions[values] = planning
+            executions[values] = Execution(planning, len(self._clock_readings))
             self._bytes += EXECUTION_BYTES + sum(map(len, values))
 
     def _on_query(self, tree: str, stack: str) -> str:
@@ -169,6 +175,8 @@ class Recorder(Sandbox):
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
         elif fields["sqlstate"] == _VERSION and self.versions is not None:
+            if not self.versions:
+                self.readings_before_writes = len(self._clock_readings)
             self.versions.append((fields.get("more", ""), fields.get("message", "")))
             self._version_bytes += sum(map(len, self.versions[-1]))
             if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:

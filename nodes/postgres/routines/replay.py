@@ -62,6 +62,7 @@ class Replayed(msgspec.Struct, array_like=True):
     sql: str
     context: StatementContext
     may_be_caught: bool  # the code has an exception handler
+    lock_timeout_ms: int = 0  # that the code has asked for
 
 
 class _Record(msgspec.Struct, eq=False):
@@ -109,7 +110,7 @@ class ReplayRecorder(Recorder):
     """
 
     def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool) -> None:
-        super().__init__()
+        super().__init__(database.connection.clock_readings)
         self._database = database
         self._is_replayed = is_replayed
         self._has_rows = has_rows

@@ -72,8 +72,9 @@ CREATE PROCEDURE pg_catalog.txstore_load_extension(extension text, script text) 
             prosrc = $b$SELECT pg_catalog.set_config('pg_trgm.similarity_threshold', $1::text, false)::real$b$
             WHERE proname = 'set_limit' AND probin ~ 'pg_trgm';  -- the client's session must learn of the new value
         UPDATE pg_proc SET prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql'), probin = NULL,  -- see 62-random.sql
-            prosrc = format('BEGIN RETURN pg_catalog.%s; END', CASE pronargs WHEN 0 THEN 'uuidv4()' ELSE 'txstore_random_bytes($1)' END)
-            WHERE proname IN ('gen_random_uuid', 'uuid_generate_v4', 'gen_random_bytes') AND probin IS NOT NULL;
+            prosrc = format('BEGIN RETURN pg_catalog.%s; END', CASE WHEN proname ~ '_v1' THEN 'txstore_uuidv1()'
+                WHEN pronargs = 0 THEN 'uuidv4()' ELSE 'txstore_random_bytes($1)' END)
+            WHERE proname ~ '^(gen_random_(uuid|bytes)|uuid_generate_v(1|1mc|4))$' AND probin IS NOT NULL;
     ELSE
         WITH new AS (INSERT INTO pg_extension SELECT pg_nextoid('pg_extension', 'oid', 'pg_extension_oid_index'), extension,
             10, substring(script, ' SCHEMA (.*?); COMMENT ON')::regnamespace, false, 'missing'

@@ -10,7 +10,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'acl_from_json', 'all_settings', 'datemultirange', 'extensions', 'fact', 'has_database_privilege', 'is_custom', 'is_tuning',
         'refuse', 'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
         'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'with_own_clock',
-        'cluster_rows',
+        'cluster_rows', 'read_clock', 'uuidv1',
         'figures',
         'ask_session',
         -- We add calls of these to the statements, the code and the tables of users.

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -35,14 +36,22 @@ from nodes.sql.tree import CmdType, Node, OnConflictAction, ParamKind
 from txstore.errors import NotSupported
 
 MAX_SEPARATE = 8  # more lookups that differ only in their values are merged into one scan
+MAX_SEPARATE_IN_TIME = 64  # the same if the clock was read between them
 MAX_SCANS = 400  # beyond this many scans in one run, further statements read their whole tables
 MAX_FIRST_ROWS = 1_000  # a larger LIMIT does not restrict its scan
 _TIMES = {"1082", "1114", "1184"}  # the ids of DATE, TIMESTAMP and TIMESTAMPTZ, whose functions may depend on settings
 
-# The executions of one nested statement have the same plan with other constants. This maps the printed constants of
-# each to its `Scan.planning`: a number by which the next run can raise a lock error in that very execution, or 0.
-# It is None if the executions are not known.
-Executions = Mapping[tuple[str, ...], int] | None
+
+class Execution(NamedTuple):
+    """Describes one execution of a nested statement."""
+
+    planning: int  # a number by which the next run can raise a lock error in this very execution, or 0
+    clock_readings: int  # how often the run has read the clock before it
+
+
+# The executions of one nested statement have the same plan with other constants. These are the keys, as PostgreSQL
+# has printed them. It is None if the executions are not known.
+type Executions = Mapping[tuple[str, ...], Execution] | None
 
 
 class NestedPlanner(GatherPlanner):
@@ -56,6 +65,7 @@ class NestedPlanner(GatherPlanner):
 
     The caller sets `known`, `versions` and `peeks_all` first. Afterwards, `has_upserts` says whether a statement has ON
     CONFLICT, and `joins_written_rows` whether a join takes its values from a table that the run writes.
+    `readings_before` has the `Execution.clock_readings` of each scan.
     """
 
     def __init__(
@@ -69,7 +79,9 @@ class NestedPlanner(GatherPlanner):
         self.operations: dict[int, set[str]] = {}
         self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
-        self._lookups: dict[tuple[object, ...], list[Scan]] = {}  # by kind, the lookups that wait for `finish`
+        self.readings_before: list[int] = []
+        # By kind, the lookups that wait for `finish`, each with its `Execution.clock_readings`.
+        self._lookups: dict[tuple[object, ...], list[tuple[Scan, int]]] = {}
 
     def add_writes(self, statements: list[Node]) -> None:
         """Records which tables the plans in `statements` write, and how.
@@ -135,28 +147,27 @@ class NestedPlanner(GatherPlanner):
             self.sampled[entry.name] = without_ddl(entry)
         return (self._table_index(entry), entry) if entry is not None and entry.kind == EntryKind.TABLE else None
 
-    def add_scans(self, statement: Node, executions: Executions) -> None:
+    def add_scans(self, statement: Node, executions: Executions, clock_readings: int) -> None:
         """Adds the scans of each execution of the plan `statement`. If these are unknown or too many, it reads whole
-        tables.
+        tables. `clock_readings` are those before the first execution.
         """
         nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
         constants = tree.constants(statement)
         # The list makes sure that every node is normalized, even after one has returned False.
         is_plain = executions is not None and False not in [self._normalize(node) for node in nodes]
-        for values, planning in (executions or {}).items():
+        for values, execution in (executions or {}).items():
             if len(self.plan.scans) <= MAX_SCANS:
                 tree.bind(constants, values)
-                self._add_execution(statement, nodes, is_plain, planning)
+                self._add_execution(statement, nodes, is_plain, execution)
         if executions is None or len(self.plan.scans) > MAX_SCANS:
             for node in [candidate for candidate in nodes if candidate.get("scanrelid", "0") != "0"]:
                 if scanned := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
-                    self.add_table(scanned[0], bool(statement["rowMarks"]))
+                    self.add_table(scanned[0], clock_readings, bool(statement["rowMarks"]))
 
-    def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool, planning: int) -> None:
+    def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool, execution: Execution) -> None:
         """Adds the scans of a plan whose constants are those of one execution.
 
         It `is_plain` if `_normalize` has kept all its orders and conditions. Only then can a LIMIT restrict a scan.
-        See `Executions` for `planning`.
         """
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
@@ -170,26 +181,30 @@ class NestedPlanner(GatherPlanner):
         self._skip_locked(collector, nodes if is_plain else [])
         for scan in scans:
             scan.equal = [widened for equal in scan.equal if (widened := self._with_written(scans, equal))]
-            scan.planning = planning
+            scan.planning = execution.planning
         # A loop may repeat one lookup with many values. `finish` merges those of one kind.
-        if len(scans) == 1 and _is_lookup(scans[0]) and not planning:
+        if len(scans) == 1 and _is_lookup(scans[0]) and not execution.planning:
             (scan,) = scans
             locking = (scan.writes, scan.row_mode, scan.has_row_mark, scan.is_key_share)
             kind = scan.table, *locking, *[equal.compared for equal in scan.equal]
-            self._lookups.setdefault(kind, []).extend(scans if self._is_new(scans) else ())
+            self._lookups.setdefault(kind, []).extend([(scan, execution.clock_readings)] if self._is_new(scans) else ())
         elif self._is_new(scans):
-            self._append(scans, collector.covered)
+            self._append(scans, collector.covered, execution.clock_readings)
 
-    def add_table(self, table: int, locks: bool = False) -> None:
+    def add_table(self, table: int, clock_readings: int, locks: bool = False) -> None:
         """Adds a scan of the whole table at this position in the plan. With `locks`, it locks the rows for update."""
         if self._is_new(scans := [Scan(table, writes=locks or table in self.operations, has_row_mark=locks)]):
-            self._append(scans, set())
+            self._append(scans, set(), clock_readings)
 
     def finish(self) -> None:
         """Adds the lookups that were held back, merged if there are many of one kind."""
-        for scans in self._lookups.values():
-            for scan in scans if len(scans) <= MAX_SEPARATE else [_merged(scans)]:
-                self._append([scan], set())
+        for lookups in self._lookups.values():
+            times = {clock_readings for _, clock_readings in lookups}
+            if len(lookups) > (MAX_SEPARATE if len(times) == 1 else MAX_SEPARATE_IN_TIME):
+                self._append([_merged([scan for scan, _ in lookups])], set(), min(times))
+                continue
+            for scan, clock_readings in lookups:
+                self._append([scan], set(), clock_readings)
 
     def _is_new(self, scans: list[Scan]) -> bool:
         """Returns whether the hash of these scans was not `known`, and adds it."""
@@ -197,7 +212,7 @@ class NestedPlanner(GatherPlanner):
         self.known.add(hashlib.blake2b(msgspec.msgpack.encode(scans), digest_size=16).digest())
         return len(self.known) > count
 
-    def _append(self, scans: list[Scan], covered: set[int]) -> None:
+    def _append(self, scans: list[Scan], covered: set[int], clock_readings: int) -> None:
         """Adds one statement's scans to the plan and its rounds, and renumbers their references to each other.
 
         The `covered` scans join no round, because others find their rows.
@@ -210,6 +225,7 @@ class NestedPlanner(GatherPlanner):
         for equal in [equality for scan in scans for equality in scan.equal]:
             equal.source = equal.source and (offset + equal.source[0], equal.source[1])
         plan.scans += scans
+        self.readings_before += [clock_readings] * len(scans)
 
     def _normalize(self, node: Node) -> bool:
         """Rewrites a node in place to the form that scans.py knows: an index scan becomes a sequential one with the

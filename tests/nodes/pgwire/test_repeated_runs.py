@@ -100,10 +100,13 @@ def test_code_sees_the_names_ids_and_times_of_its_transaction(server, database):
 
 def test_all_runs_get_the_same_random_values(server, connection):
     """The first run finds no row. Had the next one other values, it would look for another row."""
-    connection.execute("CREATE EXTENSION pgcrypto; CREATE TABLE tickets (id int PRIMARY KEY)")
+    connection.execute(
+        'CREATE EXTENSION pgcrypto; CREATE EXTENSION "uuid-ossp"; CREATE TABLE tickets (id int PRIMARY KEY)'
+    )
     connection.execute("INSERT INTO tickets SELECT generate_series(0, 255)")
-    values = "random(), gen_random_uuid(), right(uuidv7()::text, 9), gen_random_bytes(40)"
-    values += ", array_shuffle('{1,2,3,4,5,6}'::int[])"
+    values = "random(), gen_random_uuid(), uuidv7(), gen_random_bytes(40)"
+    values += ", array_shuffle('{1,2,3,4,5,6}'::int[]), array_sample('{{1,2},{3,4},{5,6},{7,8}}'::int[], 3)"
+    values += ", clock_timestamp(), timeofday(), uuid_generate_v1(), uuid_generate_v1mc()"
     body = f"DECLARE n int := hashtext(concat({values})) & 255; BEGIN RETURN (SELECT id FROM tickets WHERE id = n); END"
     connection.execute(function("draw() RETURNS int", body))
     with server.cluster.client() as client:
@@ -111,6 +114,74 @@ def test_all_runs_get_the_same_random_values(server, connection):
     query = "SELECT gen_random_uuid(), draw() FROM generate_series(1, 2)"
     drawn = {id for _ in range(2) for id, _ in connection.execute(query)}
     assert [id.version for id in drawn] == [4] * 4
+
+
+def test_the_replaced_functions_give_the_values_of_postgres(server, database):
+    v1 = "uuid_extract_version(id), uuid_extract_timestamp(id) BETWEEN now() - '1 s'::interval AND now() + '1 h'"
+    script = f"""
+        CREATE EXTENSION IF NOT EXISTS "uuid-ossp"; {function("nothing() RETURNS int", "BEGIN RETURN 0; END")}
+        SELECT nothing(), {v1} FROM unnest(ARRAY[uuid_generate_v1(), uuid_generate_v1mc(), uuidv7()]) AS id
+        SELECT nothing(), date_trunc('day', uuid_extract_timestamp(uuidv7('2 days 1 hour')) - now())
+        SELECT nothing(), timeofday()::timestamptz BETWEEN now() AND clock_timestamp()
+        SELECT nothing(), array_agg(n ORDER BY id) = array_agg(n) FROM (SELECT generate_series(1, 1100) n, uuidv7() id)
+        SELECT array_dims(a), a @> '{{1,2,3,4}}' FROM array_shuffle('[2:3][0:1]={{{{1,2}},{{3,4}}}}'::int[]) AS a
+        SELECT array_sample('{{{{1}},{{1}}}}'::int[], n), array_shuffle('{{}}'::int[]) FROM generate_series(0, 2) AS n
+    """
+    assert not differences(server, database, script)
+
+
+@pytest.mark.parametrize("source", ["clock_timestamp()", pytest.param("gen_salt('md5')", marks=pytest.mark.long)])
+def test_a_value_of_chance_finds_rows_as_often_as_they_exist(connection, source):
+    """A run that finds no row must not be preferred. Chance fails one test in a billion."""
+    connection.execute("""CREATE EXTENSION IF NOT EXISTS pgcrypto; DROP TABLE IF EXISTS lots;
+        DROP FUNCTION IF EXISTS wins; CREATE TABLE lots (id int PRIMARY KEY);
+        INSERT INTO lots SELECT generate_series(0, 767)""")
+    body = f"""DECLARE n int; BEGIN PERFORM FROM lots WHERE id = 0; n := hashtext({source}::text) & 1023;
+        RETURN EXISTS (SELECT FROM lots WHERE id = n); END"""
+    connection.execute(function("wins() RETURNS bool", body))
+    assert sum(connection.execute("SELECT wins()").fetchone()[0] for _ in range(21)) >= 3
+
+
+def test_an_upsert_keeps_the_key_that_the_clock_has_chosen(connection):
+    connection.execute("CREATE TABLE slots (id int PRIMARY KEY); INSERT INTO slots SELECT generate_series(8, 255)")
+    upsert = "INSERT INTO slots VALUES (hashtext(clock_timestamp()::text) & 255) ON CONFLICT DO NOTHING"
+    assert sum(connection.execute(upsert).rowcount for _ in range(8)) < 7
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+def test_a_time_that_is_read_under_a_lock_follows_its_last_holder(server, connection, level):
+    connection.execute("""DROP TABLE IF EXISTS turns; DROP FUNCTION IF EXISTS take_turn;
+        CREATE TABLE turns (id int PRIMARY KEY, at timestamptz); INSERT INTO turns VALUES (1)""")
+    body = """DECLARE before timestamptz := clock_timestamp(); last timestamptz; BEGIN
+        SELECT at INTO last FROM turns WHERE id = 1 FOR UPDATE; RETURN clock_timestamp() > last; END"""
+    connection.execute(function("take_turn() RETURNS bool", body))
+    with ThreadPoolExecutor(1) as pool, server.connect() as holder:
+        holder.execute("BEGIN; UPDATE turns SET at = now() WHERE id = 1")
+        connection.execute(f"SET default_transaction_isolation = '{level}'")
+        turn = pool.submit(connection.execute, "SELECT take_turn()")
+        waiting = f"SELECT pg_blocking_pids({connection.info.backend_pid})"
+        with server.connect() as watcher:
+            eventually(lambda: watcher.execute(waiting).fetchone()[0])
+        holder.execute("UPDATE turns SET at = clock_timestamp() WHERE id = 1; COMMIT")
+        assert turn.result(TIMEOUT_S).fetchone() == (True,)
+
+
+def test_the_lock_timeout_of_code_ends_each_of_its_waits(server, database):
+    timed = "SET lock_timeout = '50ms'"
+    script = f"""
+        CREATE TABLE owner (id int PRIMARY KEY); CREATE TABLE pet (owner int REFERENCES owner); CREATE SEQUENCE tag
+        INSERT INTO owner VALUES (1)
+        {function("widen() RETURNS void", "BEGIN ALTER TABLE owner ADD note text; END", timed)}
+        {function("adopt() RETURNS void", "BEGIN INSERT INTO pet VALUES (1); END", timed)}
+        {function("next_tag() RETURNS int8", "BEGIN RETURN nextval('tag'); END", timed)}
+        BEGIN; DELETE FROM owner WHERE id = 1; ALTER SEQUENCE tag RESTART
+        B SELECT widen() -- fails
+        B SELECT adopt() -- fails
+        B SELECT next_tag() -- fails
+        B DO $$ BEGIN PERFORM set_config('lock_timeout', '50ms', true); TRUNCATE owner CASCADE; END $$ -- fails
+        ROLLBACK
+    """
+    assert not differences(server, database, script)
 
 
 @pytest.mark.long
