@@ -24,12 +24,12 @@ from django.utils import timezone
 from monitoring.checks import states
 from monitoring.checks.base import CLUSTER
 from monitoring.checks.rules import ABOUT_OWN_HOST, ADVICE, ALERT_TITLES, TITLES, WATCHDOG
+from txstore.protocol.audit import MAX_TEXT
 
 # The ids of a host's health events begin at its node's number times this, so an id tells which host has the row.
 IDS_PER_HOST = 10**7
 STATE_CHOICES = [(state.value, state.value) for state in states.HealthState]
 IDS_PER_MS = 1_000  # see `LoggedRow.save`
-MAX_LOGGED_TEXT = 10_000  # characters of one field
 # A fault that comes back within this time after its end continues its alert.
 RELAPSE_WINDOW = timedelta(minutes=10)
 
@@ -95,7 +95,7 @@ class LoggedRow(models.Model):
         fields = {name: getattr(self, name) for group in self.SHARED_FIELDS for name in group}
         for name, value in fields.items():
             if isinstance(value, str):
-                fields[name] = value[:MAX_LOGGED_TEXT]
+                fields[name] = value[:MAX_TEXT]
         return msgspec.json.encode(fields).decode()
 
     def merge(self, data: str) -> None:
@@ -103,7 +103,9 @@ class LoggedRow(models.Model):
 
         Those are delivered next. So of two concurrent changes of a group, the one that reaches the store last wins.
         """
-        theirs = msgspec.json.decode(data)
+        # An entry of an earlier release lacks the fields that came later, which are blank.
+        blank = {field.name: "" for field in self._meta.fields if field.default == ""}
+        theirs = blank | msgspec.json.decode(data)
         ours = msgspec.json.decode(self.encode())
         common = msgspec.json.decode(self.logged or "{}")
         for group in self.SHARED_FIELDS:
@@ -112,7 +114,7 @@ class LoggedRow(models.Model):
                 for name in group:
                     setattr(self, name, self._meta.get_field(name).to_python(theirs[name]))  # type: ignore[union-attr]
         self.logged = data
-        self.is_logged = self.encode() == data
+        self.is_logged = msgspec.json.decode(self.encode()).items() <= theirs.items()
         super().save()
 
     def is_newer_than(self, version: dict[str, Any], group: Sequence[str]) -> bool:

@@ -4,6 +4,8 @@ A host writes these rows (`LoggedRow` in models.py) into its own SQLite file, wh
 the *entries* that the log has gained, merges them into the local rows, and appends an entry for each row that still
 differs from the log. An entry has a whole row, so only the newest one of each row counts. Decision 035 says why.
 
+A transaction of the store may also leave *pending* entries (txstore/protocol/audit.py), which `sync` moves to the end.
+
 *Invariants*:
 
 - A host appends only right after the last entry that it has read, and the primary key refuses a second writer. So
@@ -26,15 +28,16 @@ from typing import NamedTuple
 from django.apps import apps
 from django.core.exceptions import ValidationError
 from django.db import DatabaseError, IntegrityError, connection, transaction
+from django.db.models import F
 from django.utils import timezone
 from msgspec import DecodeError
 
 from monitoring import collect, peers
-from monitoring.models import LogCursor, LoggedRow
-from txstore.errors import ConstraintViolation, StoreError
+from monitoring.models import IDS_PER_MS, LogCursor, LoggedRow
+from txstore.errors import ConstraintViolation, ExpectationFailed, StoreError
+from txstore.protocol.audit import CREATE_TABLE, PENDING, TABLE
 from txstore.protocol.requests import Reply, Statement
 
-TABLE = "txstore_system_log"
 PAGE_ENTRIES = 100  # for one request, and for one transaction of SQLite
 MAX_APPENDS = 20  # in one `sync`; the next one continues
 # After a failure, pages and commands do not wait for the store for this long.
@@ -42,13 +45,14 @@ RETRY_AFTER = timedelta(seconds=10)
 # A replaced entry stays this long, so that its position is still taken when an outdated writer tries it.
 REPLACED_RETENTION = timedelta(days=1)
 PRUNE_TIMEOUT_S = 30.0
+NO_HOST = IDS_PER_MS - 1  # the id of a row that was pending ends with this, in place of a host's number
 
-# The column `log` is always 0. It keeps all entries on one shard, so that reading the newest ones asks only that one.
-_CREATE = f"""CREATE TABLE IF NOT EXISTS {TABLE} (log INT, position BIGINT, token TEXT NOT NULL, kind TEXT NOT NULL,
-    id BIGINT NOT NULL, data TEXT NOT NULL, written_s BIGINT NOT NULL, PRIMARY KEY (log, position)) SHARD BY (log)"""
 _READ = f"""SELECT position, token, kind, id, data FROM {TABLE} WHERE log = 0 AND position >= $1
     ORDER BY position LIMIT {PAGE_ENTRIES}"""
 _APPEND = f"INSERT INTO {TABLE} VALUES (0, $1, $2, $3, $4, $5, $6)"
+_READ_PENDING = f"""SELECT position, token, kind, id, data FROM {TABLE} WHERE log = {PENDING}
+    ORDER BY id, position LIMIT {PAGE_ENTRIES}"""
+_DELETE_PENDING = f"DELETE FROM {TABLE} WHERE log = {PENDING} AND position = ANY($1::bigint[])"
 _PRUNE = f"""DELETE FROM {TABLE} WHERE log = 0 AND kind = $1 AND written_s < $2 AND (written_s < $3
     OR position NOT IN (SELECT max(position) FROM {TABLE} WHERE log = 0 AND kind = $1 GROUP BY id))"""
 
@@ -77,7 +81,7 @@ def sync() -> None:
     try:
         end = _pull()
         for _ in range(MAX_APPENDS):
-            if not _append(end):
+            if not (_append(end) or _append_pending(end)):
                 break
             end = _pull()
     except StoreError as error:  # The health checks report that.
@@ -105,7 +109,7 @@ def prune(model: type[LoggedRow], retention: timedelta, now: datetime) -> None:
     if not _has_cluster():
         return
     limits_s = [int((now - age).timestamp()) for age in (REPLACED_RETENTION, retention)]
-    peers.submit([Statement(_PRUNE, [model._meta.label_lower, *limits_s])], _CREATE, PRUNE_TIMEOUT_S)
+    peers.submit([Statement(_PRUNE, [model._meta.label_lower, *limits_s])], CREATE_TABLE, PRUNE_TIMEOUT_S)
 
 
 def _has_cluster() -> bool:
@@ -122,7 +126,7 @@ def _cursor() -> LogCursor:
 
 
 def _submit(statements: list[Statement]) -> Reply:
-    return peers.submit(statements, _CREATE, client=collect.cluster(any_node=_asks_any_node))
+    return peers.submit(statements, CREATE_TABLE, client=collect.cluster(any_node=_asks_any_node))
 
 
 # -- from the store to this host
@@ -210,12 +214,33 @@ def _append(end: LogCursor) -> bool:
         if _cursor().token != end.token:  # Another thread has read on, so the rows belong to another position.
             return True
         rows = [row for model in _models().values() for row in model.next_to_deliver(PAGE_ENTRIES)]
+    if rows:
+        _try_append(end, [(row._meta.label_lower, row.pk, row.encode()) for row in rows])
+    return True
+
+
+def _append_pending(end: LogCursor) -> bool:
+    """Tries to move the oldest pending entries behind the `end` of the log. Returns False if there are none."""
+    pending = [Entry(*row) for row in _submit([Statement(_READ_PENDING)]).results[0].rows]
+    if not pending:
+        return False
+    # This host has all rows up to `end`, so these ids are new if the append succeeds.
+    earlier = _models()[pending[0].kind]._default_manager.alias(suffix=F("pk") % IDS_PER_MS).filter(suffix=NO_HOST)
+    time_ms = (earlier.order_by("-pk").values_list("pk", flat=True).first() or 0) // IDS_PER_MS
+    versions = []
+    for entry in pending:
+        time_ms = max(entry.id, time_ms + 1)
+        versions.append((entry.kind, time_ms * IDS_PER_MS + NO_HOST, entry.data))
+    _try_append(end, versions, Statement(_DELETE_PENDING, [[entry.position for entry in pending]], len(pending)))
+    return True
+
+
+def _try_append(end: LogCursor, versions: list[tuple[str, int, str]], *more: Statement) -> None:
+    """Appends an entry for each kind, id and data, in one transaction with `more` statements."""
     written_s = int(timezone.now().timestamp())
     statements = [
-        Statement(_APPEND, [row_position, secrets.token_hex(8), row._meta.label_lower, row.pk, row.encode(), written_s])
-        for row_position, row in enumerate(rows, end.position + 1)
+        Statement(_APPEND, [position, secrets.token_hex(8), *version, written_s])
+        for position, version in enumerate(versions, end.position + 1)
     ]
-    if statements:
-        with suppress(ConstraintViolation):  # Another host was faster, so its entries must be merged first.
-            _submit(statements)
-    return True
+    with suppress(ConstraintViolation, ExpectationFailed):  # Another host was faster, so its entries come first.
+        _submit([*statements, *more])

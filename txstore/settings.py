@@ -42,7 +42,6 @@ SECURE_PROXY_SSL_HEADER = ("HTTP_X_FORWARDED_PROTO", "https")
 INSTALLED_APPS = [
     "unfold",  # the theme must come before the admin
     "django.contrib.admin.apps.SimpleAdminConfig",  # only urls.py loads the admin's pages; Celery needs none
-    "django.contrib.auth",
     "django.contrib.contenttypes",
     "django.contrib.sessions",
     "django.contrib.messages",
@@ -56,6 +55,7 @@ INSTALLED_APPS = [
     "txstore.server.databases",
     "txstore.feeds",
     "txstore.apps.ServerConfig",
+    "django.contrib.auth",  # it comes after the server, whose command changepassword thus replaces Django's
 ]
 
 MIDDLEWARE = [
@@ -64,6 +64,7 @@ MIDDLEWARE = [
     "txstore.server.web.middleware.SecurityHeaders",
     "whitenoise.middleware.WhiteNoiseMiddleware",
     "txstore.server.web.middleware.SharedState",
+    "txstore.server.web.middleware.Actors",
     "txstore.server.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
     "txstore.server.web.middleware.Csrf",

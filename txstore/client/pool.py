@@ -24,6 +24,7 @@ import threading
 import weakref
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -46,7 +47,7 @@ from txstore.protocol.messages import (
     StatusRequest,
     StatusResponse,
 )
-from txstore.protocol.requests import DEFAULT_DATABASE, Statement
+from txstore.protocol.requests import DEFAULT_DATABASE, Origin, Statement
 from txstore.protocol.timing import Deadline, Wakeup
 
 PROBE_AFTER_S = 0.5
@@ -440,6 +441,10 @@ def _abandon_all_pools() -> None:
 os.register_at_fork(after_in_child=_abandon_all_pools)
 
 
+request_origin: ContextVar[Origin | None] = ContextVar("txstore.origin", default=None)
+"""A server sets this while it works for a caller, whom the nodes then name in the audit log."""
+
+
 class UserChannel:
     """Sends requests through the pool on behalf of one user, for one database and session (balancer.py).
 
@@ -494,6 +499,7 @@ class UserChannel:
         def with_user(request_id: int) -> FromClient:
             message = make_request(request_id)
             message.user = self.user
+            message.origin = request_origin.get()
             return message
 
         return self._pool.call(candidates, with_user, response_type, begin, until, should_give_up)

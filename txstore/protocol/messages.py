@@ -28,9 +28,13 @@ from txstore.protocol.workload import TxnSearch, Workload
 
 
 class ClientMessage(msgspec.Struct, array_like=True, kw_only=True):
-    """The base of every message from a client. `user` is the user that it acts for, or 0 for the client itself."""
+    """The base of every message from a client. `user` is the user that it acts for, or 0 for the client itself.
+
+    A server passes on the `origin` of its own caller. The nodes ignore that of an application.
+    """
 
     user: int = 0
+    origin: requests.Origin | None = None
 
 
 class ExecuteRequest(ClientMessage, array_like=True, tag=1):

@@ -168,6 +168,17 @@ class CopyPart(msgspec.Struct, array_like=True, frozen=True):
     is_last: bool
 
 
+class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Tells the audit log by which way and from which network address a request has come.
+
+    `by` names the sender. For a user of the web server or the SQL server, a node finds that out itself.
+    """
+
+    via: str
+    address: str
+    by: str = ""
+
+
 class Statement(msgspec.Struct, array_like=True):
     """One SQL statement of a request, with its parameters and with all else that decides how it runs.
 
@@ -227,6 +238,7 @@ class Statement(msgspec.Struct, array_like=True):
     cluster_rows: dict[str, str] | None = None  # the rows of statistics views, as `ClusterRows.sets`
     application: str = ""  # the application_name of its SQL session, for the statistics
     begins_one_change: bool = False  # a mover's DDL is planned together with the rest of its request, which is faster
+    origin: Origin | None = None  # a node sets this
 
 
 class Request(msgspec.Struct, array_like=True):

@@ -1,5 +1,6 @@
 """Registers tokens, users, groups and the log of operations in the admin."""
 
+from functools import partial
 from typing import Any
 
 from django.contrib import admin
@@ -7,13 +8,16 @@ from django.contrib.auth.admin import GroupAdmin, UserAdmin
 from django.contrib.auth.models import Group, User
 from django.http import HttpRequest, HttpResponse
 from unfold.decorators import display
-from unfold.forms import AdminPasswordChangeForm, UserChangeForm, UserCreationForm
+from unfold.forms import UserChangeForm, UserCreationForm
 
 from monitoring import shared_log
 from monitoring.admin import ReadOnlyAdmin, time_column
 from monitoring.pages.guarded_admin import GuardedAdmin
 from txstore.protocol.ids import node_name
+from txstore.server.accounts import stamps
 from txstore.server.accounts import token_admin as token_admin
+from txstore.server.accounts.password_forms import TEMPLATE, AnyPasswordForm
+from txstore.server.accounts.refusals import RefusalsMixin, with_refusal_as_message
 from txstore.server.models import Operation
 
 # The colour of each outcome's label.
@@ -25,26 +29,36 @@ admin.site.unregister(Group)
 
 
 @admin.register(User)
-class Users(UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  # generic only in the stubs
+class Users(RefusalsMixin, UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  # generic only in the stubs
     """Edits the users, with the theme's forms."""
 
     form = UserChangeForm
     add_form = UserCreationForm
-    change_password_form = AdminPasswordChangeForm
+    change_password_form = AnyPasswordForm
+    change_user_password_template = TEMPLATE
+
+    def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:
+        return with_refusal_as_message(request, partial(super().user_change_password, request, id, form_url))
+
+    def log_change(self, request: HttpRequest, obj: User, message: Any) -> Any:
+        """Lets the session of a user stay that has just set its own password here."""
+        if obj == request.user and "password1" in request.POST:
+            stamps.remember(request, obj)
+        return super().log_change(request, obj, message)
 
 
 @admin.register(Group)
-class Groups(GroupAdmin, GuardedAdmin):
+class Groups(RefusalsMixin, GroupAdmin, GuardedAdmin):
     """Edits the groups of users, and their permissions."""
 
 
 @admin.register(Operation)
 class Operations(ReadOnlyAdmin):
-    """Lists the actions of operators on all hosts, newest first."""
+    """Lists the audit log of all hosts, newest first."""
 
-    list_display = (time_column("at"), "by", "via", "host_name", "what", "outcome_label", "message")
+    list_display = (time_column("at"), "by", "via", "address", "host_name", "what", "outcome_label", "message")
     list_filter = ("via", "outcome")
-    search_fields = ("by", "what")
+    search_fields = ("by", "address", "what", "message")
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         shared_log.catch_up()

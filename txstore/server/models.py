@@ -12,6 +12,7 @@ from django.db import models
 from django.utils import timezone
 
 from monitoring.models import LoggedRow
+from txstore.protocol.audit import VIA_CLIENT, VIA_SQL
 
 READ = "txstore.read"
 WRITE = "txstore.write"
@@ -41,32 +42,36 @@ class Store(models.Model):
 
 
 class Via(StrEnum):
-    """The way by which an operator has asked for an action."""
+    """The way by which somebody has asked for an action."""
 
     COMMAND = "command"
     REST = "REST"
     ADMIN = "admin"
+    SQL = VIA_SQL
+    CLIENT = VIA_CLIENT  # a program that connects to the nodes
 
 
 class Operation(LoggedRow):
-    """Logs one action of an operator. txstore/server/operations/audit.py writes the row before it asks the cluster.
+    """Logs one action of an operator (operations/audit.py), or one change of access (txstore/protocol/audit.py).
 
-    These rows are the audit log, which all hosts have. `host` is where the action was asked for.
+    These rows are the audit log, which all hosts have. `host` is where the action was asked for, if that is known.
+    `message` has the cluster's answer, or the details of the change.
     """
 
-    SHARED_FIELDS = (("host", "at", "by", "via", "what"), ("outcome", "message"))
+    SHARED_FIELDS = (("host", "at", "by", "via", "address", "what"), ("outcome", "message"))
 
     at = models.DateTimeField(default=timezone.now, editable=False)
-    by = models.CharField(max_length=150, help_text="a user of Django's, or of the machine for a command")
+    by = models.CharField(max_length=150, help_text="a user, a credential, or the system user of a command")
     via = models.CharField(max_length=8, choices=[(via.value, via.value) for via in Via])
+    address = models.CharField(max_length=64, blank=True, default="", help_text="of the caller, in the network")
     what = models.CharField(max_length=200)
     outcome = models.CharField(max_length=16, default=ASKED, help_text="asked: nothing was heard of it since")
-    message = models.TextField(blank=True, db_column="words", help_text="what the cluster answered")
+    message = models.TextField(blank=True, db_column="words")
 
     class Meta:
         default_permissions = ("view",)
         indexes = [models.Index(fields=["at"], name="txstore_ope_at_idx")]
-        ordering = ["-id"]
+        ordering = ["-at", "-id"]
 
     def __str__(self) -> str:
         return f"{self.what} by {self.by}: {self.outcome}"
@@ -143,8 +148,21 @@ class AdminToken(models.Model):
         return "the admin token"
 
 
+class TokenMaker(models.Model):
+    """Says which token has made a `token`, so that both are revoked together. Both fields are digests."""
+
+    token = models.CharField(max_length=128, primary_key=True)
+    maker = models.CharField(max_length=128)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return "the maker of a token"
+
+
 class EndedSession(models.Model):
-    """Records a log-out (txstore/server/state/sessions.py)."""
+    """Records a log-out (state/sessions.py), or the end of all sessions of a user (accounts/stamps.py)."""
 
     id = models.CharField(max_length=32, primary_key=True)
     at = models.DateTimeField()

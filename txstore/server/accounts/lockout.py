@@ -90,16 +90,22 @@ def _period(cache: BaseCache, key: str, now: float, period_s: int) -> float:
 
 
 def client_address(request: HttpRequest) -> str:
-    """Returns the caller's address, as `normalize_address` does.
+    """Returns the caller's address, as `normalize_address` does."""
+    address = full_address(request)
+    return normalize_address(address) or address
+
+
+def full_address(request: HttpRequest) -> str:
+    """Returns the caller's address.
 
     `X-Forwarded-For` counts only with TXSTORE_PROXIES. Each proxy appends one address, and the caller can forge all
     earlier ones.
     """
-    address = request.META.get("REMOTE_ADDR", "")
     if settings.PROXIES:
         forwarded = request.META.get("HTTP_X_FORWARDED_FOR", "").split(",")
-        address = forwarded[-settings.PROXIES].strip() if len(forwarded) >= settings.PROXIES else address
-    return normalize_address(address) or str(request.META.get("REMOTE_ADDR", ""))
+        if len(forwarded) >= settings.PROXIES and normalize_address(address := forwarded[-settings.PROXIES].strip()):
+            return str(address)
+    return str(request.META.get("REMOTE_ADDR", ""))
 
 
 def normalize_address(address: str) -> str:

@@ -8,19 +8,26 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 from django.views.decorators.debug import sensitive_post_parameters
 
-from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, OwnPasswordForm, browser_cookie
+from txstore.server.accounts import stamps
+from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, TEMPLATE, OwnPasswordForm, browser_cookie
 
 
 class OwnPassword(PasswordChangeView):
     """The page on which users change their own password. Its form needs the request to count wrong attempts."""
 
     form_class = OwnPasswordForm
+    template_name = TEMPLATE
 
     def get_form(self, form_class: Any = None) -> Any:
         form = super().get_form(form_class)
         assert isinstance(form, OwnPasswordForm)
         form.request = self.request
         return form
+
+    def form_valid(self, form: OwnPasswordForm) -> HttpResponse:
+        response = super().form_valid(form)
+        stamps.remember(self.request, form.user)  # this session stays
+        return response
 
 
 @sensitive_post_parameters()

@@ -9,23 +9,30 @@ counter, so attackers cannot lock that browser out.
 
 import math
 import secrets
+from functools import cached_property
 from typing import Any
 
+from django import forms
+from django.contrib.auth.models import User
 from django.core import signing
 from django.core.exceptions import ValidationError
 from django.db import transaction
 from django.http import HttpRequest
-from unfold.forms import AdminOwnPasswordChangeForm, AuthenticationForm
+from unfold.forms import AdminOwnPasswordChangeForm, AdminPasswordChangeForm, AuthenticationForm
+from unfold.widgets import UnfoldBooleanWidget
 
 from txstore.errors import StoreError
+from txstore.server.accounts import actors, tokens
 from txstore.server.accounts.hashing import in_background, keeps_old_hashes
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
+from txstore.server.models import ADMIN_USER
 
 PERIOD_S = 300
 USER_AT_ADDRESS = AttemptLimit(5, PERIOD_S)
 ADDRESS = AttemptLimit(30, PERIOD_S)
 USER = AttemptLimit(100, PERIOD_S)
 BROWSER = AttemptLimit(10, PERIOD_S)
+TEMPLATE = "txstore/password.html"  # for a NewPasswordForm
 COOKIE = "txstore-browser"
 COOKIE_S = 180 * 86_400
 
@@ -59,7 +66,7 @@ class LoginForm(AuthenticationForm):
         attempt = attempt_for(self.request, name)
         if wait_s := attempt.begin():
             raise lockout_error(self.request, wait_s)
-        with in_background(attempt.is_repeated):
+        with in_background(attempt.is_repeated), actors.only_checks_password.set(True):
             cleaned = self._authenticate()
         attempt.succeeded()
         return cleaned
@@ -80,7 +87,47 @@ class LoginForm(AuthenticationForm):
                 keeps_old_hashes.reset(token)
 
 
-class OwnPasswordForm(AdminOwnPasswordChangeForm):
+class NewPasswordForm(forms.Form):
+    """The base of the forms that set a password. It lists the user's tokens, and revokes them unless told otherwise."""
+
+    user: User
+
+    keep_tokens = forms.BooleanField(
+        label="Keep these tokens",
+        help_text="Keep them only if nobody else can have known the old password.",
+        required=False,
+        widget=UnfoldBooleanWidget,
+    )
+
+    @property
+    def introduction(self) -> str:
+        return f"A new password ends the other sessions of {self.user}, in browsers and in SQL."
+
+    @property
+    def password_fields(self) -> list[forms.BoundField]:
+        return [field for field in self if isinstance(field.field.widget, forms.PasswordInput)]
+
+    @cached_property
+    def tokens(self) -> list[str]:
+        return [tokens.describe(token) for token in tokens.revoked_by_new_password(self.user)]
+
+    @property
+    def has_admin_token(self) -> bool:
+        return self.user.get_username() == ADMIN_USER
+
+    def save(self, commit: bool = True) -> User:
+        """Saves only the password, because the user may have lost rights while it was hashed."""
+        user: User = super().save(commit=False)  # type: ignore[misc]  # the other base of a subclass has it
+        with actors.keeps_tokens.set(self.cleaned_data["keep_tokens"]), transaction.atomic():
+            user.save(update_fields=["password"])
+        return user
+
+
+class AnyPasswordForm(NewPasswordForm, AdminPasswordChangeForm):
+    """Sets the password of any user, without asking for the old one."""
+
+
+class OwnPasswordForm(NewPasswordForm, AdminOwnPasswordChangeForm):
     """Limits wrong old passwords, so that somebody who finds an open session cannot guess the password."""
 
     request: HttpRequest
@@ -89,16 +136,10 @@ class OwnPasswordForm(AdminOwnPasswordChangeForm):
         attempt = attempt_for(self.request, self.user.get_username())
         if wait_s := attempt.begin():
             raise lockout_error(self.request, wait_s)
-        old: str = super().clean_old_password()
+        with actors.only_checks_password.set(True):
+            old: str = super().clean_old_password()
         attempt.succeeded()
         return old
-
-    def save(self, commit: bool = True) -> Any:
-        """Saves only the password, because the user may have lost rights while it was hashed."""
-        user = super().save(commit=False)
-        with transaction.atomic():
-            user.save(update_fields=["password"])
-        return user
 
 
 def browser_cookie(name: str) -> str:

@@ -16,6 +16,7 @@ from django.db.models import Q
 from django.utils import timezone
 from knox.models import AuthToken
 
+from txstore.server.accounts import actors
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.models import ADMIN_USER, AdminToken, SqlPassword
 from txstore.server.state import follower
@@ -47,7 +48,8 @@ def settle(keeps_password: bool) -> list[str]:
     else:
         lines = [f"Log in as {ADMIN_USER} with the password in {data_dir.admin_password_file}, on any host."]
         if has_new_password := not check_password(data_dir.admin_password(), admin.password):
-            follower.change(_give_admin_the_password_of_the_file)
+            with actors.keeps_tokens.set(True):  # the report lists them
+                follower.change(_give_admin_the_password_of_the_file)
             lines.append(f"The old password of {ADMIN_USER} does not work any more, not even for applications.")
     has_old_token = False
     if admin is not None and data_dir.api_token_file.exists():

@@ -10,6 +10,7 @@ from django.views.decorators.debug import sensitive_post_parameters
 from unfold.widgets import UnfoldAdminPasswordWidget
 
 from monitoring.pages.guarded_admin import GuardedAdmin
+from txstore.server.accounts.refusals import RefusalsMixin
 from txstore.server.databases.models import Database
 
 PASSWORD_HELP = "Leave it empty to keep the password that is registered."
@@ -52,7 +53,7 @@ class DatabaseForm(forms.ModelForm):  # type: ignore[type-arg]  # generic only i
 
 
 @admin.register(Database)
-class Databases(GuardedAdmin):
+class Databases(RefusalsMixin, GuardedAdmin):
     """The admin page that lists and edits the registered databases."""
 
     form = DatabaseForm

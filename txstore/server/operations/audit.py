@@ -22,6 +22,7 @@ from txstore.protocol.placement import PlacementView
 from txstore.protocol.requests import Leadership, NodeRemovals, TxnStatus
 from txstore.protocol.workload import owner_of
 from txstore.server import store
+from txstore.server.accounts import actors
 from txstore.server.models import Operation, Via
 
 logger = logging.getLogger(__name__)
@@ -202,7 +203,7 @@ def logged[T](what: str, by: str, via: Via, action: Callable[[], T], message: Ca
     A StoreError is logged with its outcome, and raised again. After a crash or any other error, the outcome stays
     "asked".
     """
-    row = Operation.objects.create(by=by, via=via, what=what)
+    row = Operation.objects.create(by=by, via=via, address=actors.current().address, what=what)
     try:
         result = action()
     except StoreError as error:

@@ -23,6 +23,7 @@ from kombu.exceptions import OperationalError
 
 from txstore.celery import app
 from txstore.errors import ErrorInfo, Forbidden, OutcomeUnknown, StoreError, Unavailable
+from txstore.server.accounts import actors
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.models import OPERATE, CommandState, QueuedCommand, Via
 from txstore.server.operations import audit
@@ -59,6 +60,7 @@ class _Payload(msgspec.Struct):
     by: str
     via: Via
     timeout: float | None
+    address: str = ""
 
 
 def run_in_worker[T](
@@ -70,7 +72,7 @@ def run_in_worker[T](
     the worker did not take the command, in which case nothing was done, and OutcomeUnknown if it reported no outcome.
     """
     QueuedCommand.objects.filter(at__lt=timezone.now() - RETENTION).delete()
-    payload = msgspec.json.encode(_Payload(command.__name__, arguments, by, via, timeout))
+    payload = msgspec.json.encode(_Payload(command.__name__, arguments, by, via, timeout, actors.current().address))
     row = QueuedCommand.objects.create(what=payload.decode())
     try:
         _wait(row, (timeout or DEFAULT_TIMEOUT_S) + ROUND_TRIP_S)
@@ -127,7 +129,8 @@ def _dispatch(payload: _Payload) -> Any:
     if payload.command not in COMMANDS or user is None or not user.has_perm(OPERATE):
         message = f"{payload.by} may not do this: that requires the group operators; nothing was done"
         raise Forbidden(message, sqlstate="")
-    return COMMANDS[payload.command](*payload.arguments, payload.by, payload.via, payload.timeout)
+    with actors.find_actor.set(lambda: actors.Actor(payload.by, payload.via, payload.address, user.pk)):
+        return COMMANDS[payload.command](*payload.arguments, payload.by, payload.via, payload.timeout)
 
 
 @app.task(name="txstore.carry_out")

@@ -14,7 +14,8 @@ from txstore.errors import NotSupported, OutcomeUnknown, StoreError
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.relay import EditRoles
-from txstore.server.accounts import scram
+from txstore.server.accounts import actors, scram
+from txstore.server.models import Via
 from txstore.server.roles.editor import RoleChange, RoleEditor
 from txstore.server.state import follower, roles
 
@@ -42,7 +43,9 @@ def run(request: EditRoles) -> list[str]:
         edit(editor)
         return editor.notices
 
-    notices = follower.change(apply)
+    actor = actors.Actor(request.account.name, Via.SQL, request.address, request.account.id)
+    with actors.find_actor.set(lambda: actor):
+        notices = follower.change(apply)
     try:
         # The nodes check privileges against their own list of roles.
         roles.publish()

@@ -14,7 +14,7 @@ from django.core.exceptions import ValidationError
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import BUILT_IN, FIRST_GROUP, FIRST_USER, is_reserved, memberships
 from txstore.server import store
-from txstore.server.accounts import scram
+from txstore.server.accounts import scram, tokens
 from txstore.server.models import CONNECT, CREATE_DATABASE, RoleOptions
 from txstore.server.state import remote, roles
 
@@ -70,6 +70,8 @@ class RoleEditor:
             account.save()
             if change.password is not None:
                 scram.set_password(account, *change.password)
+                revoked = map(tokens.describe, tokens.revoked_by_new_password(account))
+                self.notices += [f"the new password revokes the API token {token}" for token in revoked]
         elif flags.get("login") or flags.get("superuser") or change.password is not None:
             raise NotSupported(f'LOGIN, SUPERUSER or PASSWORD for the group "{name}": create the role with LOGIN')
         permissions = account.user_permissions if isinstance(account, User) else account.permissions

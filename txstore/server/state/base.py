@@ -59,18 +59,20 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def commit(self) -> None:
         """Sends the changed shared rows to the store, and then commits in SQLite. Raises StoreError if the store
-        refuses.
+        or the review of access refuses.
 
         It rolls back by itself in that case, because Django's `atomic` would do so only for a DatabaseError.
         """
         before = self.rows_before
-        self.rows_before = {}
         try:
             if before:
-                replica.publish(before)
+                from txstore.server.state.access.review import review  # it needs the models, which need this backend
+
+                replica.publish(before, review)
         except BaseException:
             self.rollback()
             raise
+        self.rows_before = {}
         super().commit()
         if any(name.startswith(replica.ROLE_TABLES) for name in before):
             # This does what `on_commit(_publish_roles, robust=True)` does, which works only within the atomic block.

@@ -15,7 +15,7 @@ import os
 import secrets
 import sqlite3
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from django.apps import apps
@@ -23,7 +23,8 @@ from django.conf import settings
 from django.db import IntegrityError, OperationalError, connection, transaction
 
 from monitoring import periodic_tasks
-from txstore.errors import Conflict, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
+from txstore.errors import Conflict, Forbidden, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
+from txstore.protocol.requests import Statement
 from txstore.server.accounts.encryption import encrypt
 from txstore.server.config.data_dir import write_atomically
 from txstore.server.state import remote
@@ -39,6 +40,8 @@ _MIGRATIONS = "(SELECT count(*) FROM django_migrations)"
 # Under this key, a head has the newest migration of monitoring whose periodic tasks the store has received.
 _TASKS_MIGRATION = "monitoring migration"
 _TASKS_OF_0_4_0 = Version("0001_squashed_0017", 0)  # a head of 0.4.0 lacks that key
+
+Review = Callable[[dict[str, Rows], set[str]], list[Statement]]  # see access/review.py
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +77,7 @@ def _explained() -> Iterator[None]:
     """Turns an error of the store into one that tells the user whether the change may have happened."""
     try:
         yield
-    except Conflict:
+    except Conflict, Forbidden:
         raise
     except StoreError as error:
         if error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
@@ -165,34 +168,40 @@ def _write_token_file() -> None:
 
 
 @_explained()
-def publish(before: dict[str, Rows]) -> None:
+def publish(before: dict[str, Rows], review: Review = lambda before, written: []) -> None:
     """Sends the changes of SQLite's open transaction. `before` has the former rows of the tables that it has written.
     After a StoreError or an IntegrityError, the caller must roll back."""
-    changes = {
-        name: changed for name, rows in before.items() if (changed := difference(rows, shared_tables()[name].rows()))
-    }
-    if not changes:
+    if not (changes := _changes_since(before)):
         return
     connection.check_constraints(list(shared_tables()))
     deadline = time.monotonic() + remote.TIMEOUT_S
-    while not _try_publish(before, changes):
+    while not _try_publish(before, changes, review):
         if time.monotonic() > deadline:
             raise Conflict(CONFLICT)
 
 
-def _try_publish(before: dict[str, Rows], changes: dict[str, Changes]) -> bool:
+def _changes_since(before: dict[str, Rows]) -> dict[str, Changes]:
+    tables = shared_tables()
+    return {name: changed for name, rows in before.items() if (changed := difference(rows, tables[name].rows()))}
+
+
+def _try_publish(before: dict[str, Rows], changes: dict[str, Changes], review: Review) -> bool:
     """Makes one attempt to send the changes. Returns False if another host has written first, so the caller must repeat
     it.
     """
     snapshot = Snapshot(remote.read_timeout_s())
-    if not snapshot.head:
-        return _fill_store()
-    if snapshot.head != head():
+    if snapshot.head and snapshot.head != head():
         try:
             _merge(before, changes, snapshot)
         except IntegrityError as error:
             raise Conflict(CONFLICT) from error
-    return _write(snapshot.head, changes)
+    # The review sees the rows that the store will have. What it writes holds only for those, so a retry undoes that.
+    execute("SAVEPOINT review")
+    log = review(before, set(changes))
+    is_written = _write(snapshot.head, _changes_since(before), log) if snapshot.head else _fill_store(log)
+    if not is_written:
+        execute("ROLLBACK TO review")
+    return is_written
 
 
 def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot) -> None:
@@ -211,26 +220,29 @@ def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot
     _save_head(snapshot.head)
 
 
-def _write(before: Head, changes: dict[str, Changes], *, has_newest_tasks: bool = False) -> bool:
+def _write(
+    before: Head, changes: dict[str, Changes], log: Sequence[Statement] = (), *, has_newest_tasks: bool = False
+) -> bool:
     """Writes the changes to the store, with new versions of their tables. Returns False if its head is not `before` any
     more. With `has_newest_tasks`, the head records that the store has received the periodic tasks of all migrations.
     """
     after = before | {name: Version(secrets.token_hex(8), last_id(name)) for name in changes}
     if has_newest_tasks:
         after[_TASKS_MIGRATION] = Version(_newest_tasks_migration(), 0)
-    if is_written := remote.write(before, after, changes):
+    if is_written := remote.write(before, after, changes, log):
         _save_head(after)
     return is_written
 
 
-def _fill_store() -> bool:
+def _fill_store(log: Sequence[Statement] = ()) -> bool:
     """Copies the whole replica into a store that has no shared rows. Returns False if another host was faster.
 
     The admin's API token is added first, so that the hosts share it.
     """
     if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # if it is read-only, the operator manages the token
         execute(f"INSERT OR IGNORE INTO {ADMIN_TOKEN} VALUES (1, %s)", encrypt(settings.DATA_DIR.api_token()))
-    return _write({}, {name: dict(table.rows()) for name, table in shared_tables().items()}, has_newest_tasks=True)
+    everything: dict[str, Changes] = {name: dict(table.rows()) for name, table in shared_tables().items()}
+    return _write({}, everything, log, has_newest_tasks=True)
 
 
 def _publish_migrated_rows() -> None:

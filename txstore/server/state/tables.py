@@ -27,6 +27,7 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "auth.User": {"local": ["last_login"]},
     "auth.Group": {},
     "knox.AuthToken": {},
+    "txstore.TokenMaker": {},
     "txstore.AdminToken": {"secret": "encrypted"},
     "txstore.SqlPassword": {"secret": "encrypted"},
     "txstore.RoleOptions": {},

@@ -6,13 +6,14 @@ subclasses of Django's, so that the admin's system checks still find them.
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django.conf import settings
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
-from django.contrib.auth.middleware import AuthenticationMiddleware
+from django.contrib.auth import SESSION_KEY
+from django.contrib.auth.middleware import AuthenticationMiddleware, get_user
 from django.contrib.messages.middleware import MessageMiddleware
-from django.contrib.messages.storage import default_storage
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.exceptions import FieldDoesNotExist, FieldError, ValidationError
 from django.db import DataError
@@ -20,8 +21,14 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.csp import ContentSecurityPolicyMiddleware
 from django.middleware.csrf import CsrfViewMiddleware
+from django.utils.functional import SimpleLazyObject
 
+from txstore.client.pool import request_origin
 from txstore.errors import StoreError
+from txstore.protocol.requests import Origin
+from txstore.server.accounts import actors, stamps
+from txstore.server.accounts.lockout import full_address
+from txstore.server.accounts.refusals import drop_messages
 from txstore.server.config.http import API_PREFIX, PERMISSIONS_POLICY, USER_KEY
 from txstore.server.state import follower
 
@@ -94,9 +101,20 @@ class SharedState:
     def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
         if request.method != "POST" or not request.path_info.startswith("/admin/") or not isinstance(error, StoreError):
             return None
-        # The admin announces its success before it commits, so that message must be dropped.
-        request._messages = default_storage(request)  # type: ignore[attr-defined]  # private in Django
+        drop_messages(request)
         return HttpResponse(f"{error}\n", status=error.status, content_type="text/plain; charset=utf-8")
+
+
+class Actors:
+    """Says who has sent the request, for the audit log and the rules of access, here and in the nodes."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
+        self._get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        origin = Origin(actors.via_of(request), full_address(request))
+        with actors.find_actor.set(partial(actors.of_request, request)), request_origin.set(origin):
+            return self._get_response(request)
 
 
 class Sessions(BrowserOnlyMixin, SessionMiddleware):
@@ -112,6 +130,16 @@ class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
 
     If the page has loaded the session's user, it also reports that user to the web server's admission control.
     """
+
+    def process_request(self, request: HttpRequest) -> None:
+        super().process_request(request)
+        request.user = SimpleLazyObject(partial(self._user_of, request))  # type: ignore[assignment]
+
+    def _user_of(self, request: HttpRequest) -> object:
+        """Returns the session's user. It first ends a session whose stamp is outdated."""
+        if (user := request.session.get(SESSION_KEY)) and stamps.of_session(request) != stamps.stamp_of(int(user)):
+            request.session.flush()
+        return get_user(request)
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         user = getattr(request, "_cached_user", None)

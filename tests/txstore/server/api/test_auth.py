@@ -8,6 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
+from unittest import mock
 
 import pytest
 from django.contrib.auth.models import User
@@ -124,7 +125,7 @@ def test_a_token_in_use_is_refreshed_before_it_leaves_the_cache(
 
 def test_a_login_does_not_clear_the_token_cache(client: Any, bob: str, clock: Any) -> None:
     assert get(client, bob).status_code == 200
-    user_logged_in.send(User, request=None, user=User.objects.get(username="admin"))
+    user_logged_in.send(User, request=mock.Mock(session={}), user=User.objects.get(username="admin"))
     with CaptureQueriesContext(connection) as queries:
         assert get(client, bob).status_code == 200
     assert len(queries) == 0, queries.captured_queries

@@ -1,11 +1,12 @@
 """Creates, lists and revokes API tokens. Users manage their own tokens, and a superuser manages all of them.
 
-*Invariants*: every token that is created here expires, and a user gets at most MAX_TOKENS. Expired tokens are deleted
-only when a user reaches that limit, because a host whose clock is ahead would delete valid ones.
+*Invariants*: every token that is created here expires, and a user gets at most MAX_TOKENS. None outlives the
+caller's token (see also txstore/server/state/access/consequences.py). Expired tokens are deleted only when a user
+reaches that limit, because a host whose clock is ahead would delete valid ones.
 *Left out*: the token in the file `api-token`, which `manage.py cluster rotate-token` replaces.
 """
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Annotated, Self
 
 from django.contrib.auth.models import User
@@ -31,7 +32,9 @@ class TokenRequest(Input):
     """Asks for a new API token."""
 
     user: Annotated[fields.Name, doc("The token's owner. Only a superuser may name another user.")] = ""
-    lifetime_s: Annotated[int, Meta(ge=1, le=MAX_LIFETIME_S)] = DEFAULT_LIFETIME_S
+    lifetime_s: Annotated[int, Meta(ge=1, le=MAX_LIFETIME_S), doc("It ends earlier if the caller's token does.")] = (
+        DEFAULT_LIFETIME_S
+    )
 
 
 class Token(Struct):
@@ -76,7 +79,10 @@ class TokensView(StoreView):
 
     @endpoint("make_token", "Create a token", errors=(404, 409), examples=examples.TOKENS)
     def post(self, request: ApiRequest, body: TokenRequest) -> NewToken:
-        return follower.change(lambda: _create(_owner(request.user, body.user), body.lifetime_s))
+        expiry = timezone.now() + timedelta(seconds=body.lifetime_s)
+        if isinstance(request.auth, AuthToken) and request.auth.expiry is not None:
+            expiry = min(expiry, request.auth.expiry)
+        return follower.change(lambda: _create(_owner(request.user, body.user), expiry))
 
 
 class TokenView(StoreView):
@@ -90,19 +96,21 @@ class TokenView(StoreView):
         follower.catch_up()
         return Token.of(_find(request.user, id))
 
-    @endpoint("revoke_token", "Revoke a token", errors=(409,))
+    @endpoint("revoke_token", "Revoke a token, and those that it has made", errors=(409,))
     def delete(self, request: ApiRequest, id: TokenId) -> None:
         follower.change(lambda: _find(request.user, id).delete())
 
 
-def _create(user: User, lifetime_s: int) -> NewToken:
+def _create(user: User, expiry: datetime) -> NewToken:
     """Creates a token for the user. Raises TooLarge if the user has MAX_TOKENS that have not expired."""
     owned = AuthToken.objects.filter(user=user)
     if owned.count() >= MAX_TOKENS:
         owned.filter(expiry__lt=timezone.now()).delete()
     if owned.count() >= MAX_TOKENS:
         raise TooLarge(f"{user.get_username()} has {MAX_TOKENS} tokens: revoke one first.")
-    row, token = AuthToken.objects.create(user, timedelta(seconds=lifetime_s))
+    row, token = AuthToken.objects.create(user, expiry=None)  # knox would take only a duration
+    row.expiry = expiry
+    row.save()
     return NewToken.of(row, token=token)
 
 

@@ -1,0 +1,311 @@
+"""Changes of access obey the same rules, end the same things and are logged, by whichever interface they come."""
+
+from __future__ import annotations
+
+import html
+from collections.abc import Iterator
+
+import psycopg
+import pytest
+
+from tests.support.admin import AdminClient
+from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.other_host import Shell, other_host
+from tests.support.rest import ApiClient, post
+from tests.support.sql_server import PASSWORD, SqlServer
+from tests.support.waiting import eventually
+from tests.support.web import WebServer
+
+TOKENS = "/api/v1/tokens"
+USERS = "/admin/auth/user"
+NEW_PASSWORD = "a-new-long-password"
+HERE = "127.0.0.1"
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, replicas=1, shards=2) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def sql(cluster: LocalCluster) -> Iterator[SqlServer]:
+    with SqlServer(cluster) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def web(sql: SqlServer) -> Iterator[WebServer]:
+    try:
+        sql.web.start()
+        yield sql.web
+    finally:
+        sql.web.stop()
+    assert "Traceback" not in sql.web.log.read_text()
+
+
+@pytest.fixture(scope="module")
+def shell(cluster: LocalCluster, web: WebServer, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
+    """Runs on another host than the servers."""
+    with Shell(WebServer(other_host(cluster, tmp_path_factory.mktemp("second")))) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def admin(web: WebServer) -> AdminClient:
+    client = AdminClient(web.address)
+    client.log_in(web.password)
+    return client
+
+
+@pytest.fixture
+def superuser(sql: SqlServer) -> Iterator[psycopg.Connection]:
+    with sql.connect() as connection:
+        yield connection
+
+
+def new_user(shell, name, groups=(), permissions=()):
+    """Creates a member of the staff, and returns its primary key."""
+    shell("follower.catch_up()")
+    shell(f"user = User.objects.create_user({name!r}, password={PASSWORD!a}, is_staff=True)")
+    shell(f"user.groups.set(Group.objects.filter(name__in={list(groups)}))")
+    shell(f"user.user_permissions.set(Permission.objects.filter(codename__in={list(permissions)}))")
+    return shell("user.pk")
+
+
+def new_token(shell, web, name):
+    shell("follower.catch_up()")
+    return ApiClient(web.address, shell(f"AuthToken.objects.create(User.objects.get(username={name!r}))[1]"))
+
+
+def make_token(web, api, **fields):
+    response = post(api, TOKENS, **fields)
+    assert response.status == 201, response
+    return ApiClient(web.address, response.body["token"]), response.body
+
+
+def works(api):
+    return {200: True, 401: False}[api.request("GET", TOKENS).status]
+
+
+def browser_of(web, name, password=PASSWORD):
+    client = AdminClient(web.address)
+    client.post("/admin/login/?next=/admin/", {"username": name, "password": password, "next": "/admin/"})
+    assert is_logged_in(client)
+    return client
+
+
+def is_logged_in(client):
+    return "/admin/logout/" in client.get("/admin/password_change/")
+
+
+def edit(client, pk, name, **fields):
+    """Sends the form of a user, and returns the text of the next page."""
+    form = {"username": name, "is_active": "on", "is_staff": "on", "date_joined_0": "2026-01-01"}
+    form |= {"date_joined_1": "00:00:00", **fields}
+    return html.unescape(client.post(f"{USERS}/{pk}/change/", {key: value for key, value in form.items() if value}))
+
+
+def set_password(client, pk, **fields):
+    return client.post(f"{USERS}/{pk}/password/", {"password1": NEW_PASSWORD, "password2": NEW_PASSWORD, **fields})
+
+
+def pk_of(shell, model, **condition):
+    shell("follower.catch_up()")
+    return shell(f"{model}.objects.get(**{condition}).pk")
+
+
+class AuditLog:
+    """Reads the entries that another host has got since the last call."""
+
+    def __init__(self, shell):
+        self._shell = shell
+        self._seen = set()
+        self.new()
+
+    def new(self):
+        self._shell("shared_log.sync()")
+        fields = "'id', 'by', 'via', 'address', 'what', 'message'"
+        rows = self._shell(f"list(Operation.objects.order_by('at', 'id').values_list({fields}))")
+        entries = [tuple(entry) for id, *entry in rows if id not in self._seen]
+        self._seen = {id for id, *_ in rows}
+        return entries
+
+
+@pytest.fixture
+def log(shell):
+    return AuditLog(shell)
+
+
+def test_reactivating_revives_no_browser_session(shell, web, superuser):
+    new_user(shell, "ada")
+    browser = browser_of(web, "ada")
+    superuser.execute("ALTER USER ada NOLOGIN")
+    superuser.execute("ALTER USER ada LOGIN")
+    assert not is_logged_in(browser)
+    browser_of(web, "ada")
+
+
+def test_the_password_forms_list_the_tokens_and_revoke_them_unless_told_otherwise(shell, web, admin):
+    pk = new_user(shell, "bea")
+    own = browser_of(web, "bea")
+    other = browser_of(web, "bea")
+    api = new_token(shell, web, "bea")
+    child, created = make_token(web, api)
+    assert created["id"] in own.get("/admin/password_change/")
+    assert created["id"] in admin.get(f"{USERS}/{pk}/password/")
+    form = {"old_password": PASSWORD, "new_password1": NEW_PASSWORD, "new_password2": NEW_PASSWORD}
+    own.post("/admin/password_change/", {**form, "keep_tokens": "on"})
+    assert (is_logged_in(own), is_logged_in(other), works(api), works(child)) == (True, False, True, True)
+    own.post("/admin/password_change/", {**form, "old_password": NEW_PASSWORD})
+    assert (is_logged_in(own), works(api), works(child)) == (True, False, False)
+    api = new_token(shell, web, "bea")
+    set_password(admin, pk, keep_tokens="on")
+    assert (is_logged_in(own), works(api)) == (False, True)
+    set_password(admin, pk)
+    assert not works(api)
+
+
+def test_sql_and_the_command_revoke_the_tokens_too(shell, web, superuser):
+    new_user(shell, "cy")
+    api = new_token(shell, web, "cy")
+    notices = []
+    superuser.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+    shell("import getpass; getpass.getpass = lambda prompt: 'from-the-command'")
+    command = "call_command('changepassword', 'cy', stdout=io.StringIO(), keep_tokens={})"
+    shell(command.format(True))
+    assert works(api)
+    superuser.execute("ALTER USER cy PASSWORD 'revoked'")
+    assert ["revokes the API token" in notice for notice in notices] == [True]
+    eventually(lambda: not works(api))
+    api = new_token(shell, web, "cy")
+    shell(command.format(False))
+    assert not works(api)
+
+
+def test_a_new_password_revokes_a_token_that_its_host_has_not_seen_yet(shell, web):
+    new_user(shell, "dan")
+    api = new_token(shell, web, "dan")
+    child, _ = make_token(web, api)
+    shell("user.set_password('another'); user.save()")
+    eventually(lambda: not works(child))
+
+
+def test_a_log_in_that_replaces_an_outdated_hash_is_no_new_password(shell, web, log):
+    new_user(shell, "eve")
+    shell("from django.contrib.auth.hashers import get_hasher")
+    shell(f"user.password = get_hasher().encode({PASSWORD!a}, 's' * 22, 2); user.save()")
+    api = new_token(shell, web, "eve")
+    log.new()
+    browser_of(web, "eve")
+    shell("follower.catch_up()")
+    assert shell("User.objects.get(pk=user.pk).password != user.password")
+    assert (works(api), log.new()) == (True, [])
+
+
+def test_a_token_makes_none_that_outlives_it(shell, web):
+    new_user(shell, "fay")
+    first = new_token(shell, web, "fay")
+    parent, short = make_token(web, first, lifetime_s=600)
+    child, capped = make_token(web, parent, lifetime_s=86_400)
+    grandchild, _ = make_token(web, child)
+    assert capped["expires_at"] == short["expires_at"]
+    assert first.request("DELETE", f"{TOKENS}/{short['id']}").status == 204
+    assert [works(api) for api in (first, parent, child, grandchild)] == [True, False, False, False]
+
+
+def test_nobody_gives_or_takes_over_a_right_that_they_lack(shell, web, superuser, log):
+    permissions = ["change_user", "delete_user", "change_group", "change_database"]
+    own_pk = new_user(shell, "helpdesk", ["readers"], permissions)
+    plain = new_user(shell, "gus")
+    owner = new_user(shell, "owner")
+    boss = new_user(shell, "boss", ["writers"])
+    database = shell("Database.objects.create(name='billing', host='127.0.0.1', port=1, database='d', user='u').pk")
+    superuser.execute("CREATE ROLE payroll")
+    superuser.execute("CREATE SCHEMA pay AUTHORIZATION payroll")
+    superuser.execute("CREATE SCHEMA home AUTHORIZATION owner")
+    readers, writers, payroll = (pk_of(shell, "Group", name=name) for name in ("readers", "writers", "payroll"))
+    write = pk_of(shell, "Permission", codename="write")
+    helpdesk = browser_of(web, "helpdesk")
+    log.new()
+    registration = {"name": "billing", "host": HERE, "port": 1, "database": "d", "user": "u", "sslmode": "prefer"}
+    database_page = f"/admin/databases/database/{database}/change/"
+    refusals = {
+        "would have the superuser status": edit(helpdesk, own_pk, "helpdesk", is_superuser="on"),
+        "would have the permission txstore.write": edit(helpdesk, plain, "gus", groups=writers),
+        "user gus would have the permission": edit(helpdesk, plain, "gus", user_permissions=write),
+        "would have the role payroll": edit(helpdesk, plain, "gus", groups=payroll),
+        "built-in role": edit(helpdesk, plain, "postgres"),
+        "boss has the permission": edit(helpdesk, boss, "boss", is_active=""),
+        "user boss has": helpdesk.post(f"{USERS}/{boss}/delete/", {"post": "yes"}),
+        "admin has the superuser status": set_password(helpdesk, pk_of(shell, "User", username="admin")),
+        "owner has the role owner": set_password(helpdesk, owner),
+        "group readers would have": helpdesk.post(
+            f"/admin/auth/group/{readers}/change/", {"name": "readers", "permissions": write}
+        ),
+        "would have the registered database": helpdesk.post(database_page, {**registration, "users": own_pk}),
+        "may not use the registered database": helpdesk.post(database_page, {**registration, "sslmode": "disable"}),
+    }
+    assert [reason for reason, page in refusals.items() if reason not in page or "successfully" in page] == []
+    assert log.new() == []
+    edit(helpdesk, plain, "gus", groups=readers)
+    set_password(helpdesk, plain)
+    assert log.new() == [
+        ("helpdesk", "admin", HERE, "change user gus", "gets role readers"),
+        ("helpdesk", "admin", HERE, "change user gus", "new password"),
+    ]
+
+
+def test_the_last_superuser_stays(shell, admin, superuser):
+    pk = pk_of(shell, "User", username="admin")
+    for fields in ({}, {"is_superuser": "on", "is_active": ""}, {"is_superuser": "on", "is_staff": ""}):
+        assert "last active superuser" in edit(admin, pk, "admin", **fields)
+    action = {"action": "delete_selected", "_selected_action": pk, "post": "yes"}
+    assert "last active superuser" in admin.post(f"{USERS}/", action)
+    for option in ("NOSUPERUSER", "NOLOGIN"):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="last active superuser"):
+            superuser.execute(f"ALTER USER admin {option}")
+    # This host has not heard yet that the second one is gone.
+    superuser.execute("CREATE USER second SUPERUSER")
+    shell("follower.catch_up()")
+    superuser.execute("ALTER USER second NOSUPERUSER")
+    assert shell.error("User.objects.filter(username='admin').update(is_active=False)") == "Forbidden"
+
+
+def test_a_user_cannot_take_the_name_of_a_group_nor_the_reverse(shell, admin):
+    pk = new_user(shell, "hal")
+    assert "There is a group writers" in edit(admin, pk, "writers")
+    passwords = {"password1": NEW_PASSWORD, "password2": NEW_PASSWORD}
+    page = admin.post(f"{USERS}/add/", {"username": "readers", **passwords})
+    assert "There is a group readers" in page
+    assert 'value="readers"' in page
+    assert "There is a user hal" in admin.post("/admin/auth/group/add/", {"name": "hal"})
+    assert shell.error("User.objects.create_superuser('operators')") == "Forbidden"
+
+
+def test_each_interface_logs_who_changed_what_from_where_and_no_secret(shell, web, admin, superuser, log):
+    superuser.execute("CREATE USER ivy PASSWORD 'secret-one' IN ROLE readers")
+    superuser.execute("ALTER USER ivy SET app.key = 'secret-two'")
+    superuser.execute("GRANT pg_monitor TO ivy")
+    _, created = make_token(web, ApiClient(web.address, web.token), user="ivy")
+    pk = pk_of(shell, "User", username="ivy")
+    registration = {"name": "crm", "host": HERE, "port": 1, "database": "d", "user": "u", "sslmode": "prefer"}
+    admin.post("/admin/databases/database/add/", {**registration, "password": "secret-three", "users": pk})
+    superuser.execute("ALTER USER ivy RENAME TO ivo")
+    shell("follower.catch_up(); User.objects.filter(username='ivo').delete()")
+    entries = log.new()
+    sql, rest, page = (("admin", via, HERE) for via in ("SQL", "REST", "admin"))
+    command = (shell("__import__('getpass').getuser()"), "command", "")
+    expiry = created["expires_at"][:19].replace("T", " ")
+    assert entries == [
+        (*sql, "create user ivy", "gets permission txstore.connect, role readers"),
+        (*sql, "change user ivy", "new default for app.key"),
+        (*sql, "change user ivy", "gets role pg_monitor"),
+        (*rest, f"create token {created['id']} of ivy", f"expires at {expiry} UTC"),
+        (*page, "register database crm", f"host {HERE}; port 1; database d; user u; sslmode prefer"),
+        (*page, "change user ivy", "gets registered database crm"),
+        (*sql, "change user ivo", "renamed from ivy"),
+        (*command, "delete user ivo", ""),
+        (*command, f"revoke token {created['id']} of ivo", ""),
+    ]
+    assert "register database crm" in admin.get("/admin/txstore/operation/")

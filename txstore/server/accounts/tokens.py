@@ -1,0 +1,36 @@
+"""Finds the tokens that end together, because one has made the other."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from django.contrib.auth.models import User
+from django.utils import timezone
+from knox.models import AuthToken
+
+from txstore.server.models import TokenMaker
+
+
+def with_descendants(digests: Iterable[str]) -> set[str]:
+    """Returns these digests, and those of the tokens that they have made, directly or not."""
+    found = set(digests)
+    made = defaultdict(list)
+    for token, maker in TokenMaker.objects.values_list("token", "maker") if found else ():
+        made[maker].append(token)
+    pending = list(found)
+    while pending:
+        children = made.pop(pending.pop(), [])
+        found.update(children)
+        pending += children
+    return found
+
+
+def revoked_by_new_password(user: User) -> list[AuthToken]:
+    """Returns the unexpired tokens that a new password of the user revokes by default, oldest first."""
+    digests = with_descendants(AuthToken.objects.filter(user=user).values_list("pk", flat=True))
+    tokens = AuthToken.objects.filter(pk__in=digests).exclude(expiry__lt=timezone.now())
+    return list(tokens.select_related("user").order_by("created"))
+
+
+def describe(token: AuthToken) -> str:
+    expiry = f"expires on {token.expiry:%Y-%m-%d}" if token.expiry else "does not expire"
+    return f"{token.token_key} of {token.user}, created on {token.created:%Y-%m-%d}, {expiry}"

@@ -1,0 +1,34 @@
+"""Ends the sessions and tokens that must not survive a change of access, in the transaction of that change.
+
+*Invariant*: a token is revoked together with the token that has made it.
+"""
+
+from knox.models import AuthToken
+
+from txstore.server.accounts import actors, stamps, tokens
+from txstore.server.models import TokenMaker
+from txstore.server.state.access.accounts import TOKENS, USERS, Transition
+
+
+def apply(transition: Transition, actor: actors.Actor) -> None:
+    """Writes what follows from the transition."""
+    _record_new_tokens(transition, actor)
+    revoked = {old["digest"] for old, new in transition.changed(TOKENS) if old and not new}
+    for old, new in transition.changed(USERS):
+        if old is None or new is None:
+            continue
+        has_new_password = old["password"] != new["password"]
+        if has_new_password or old["is_active"] != new["is_active"]:
+            stamps.renew(new["id"])
+        if has_new_password and not actors.keeps_tokens.get():
+            revoked |= {token["digest"] for token in transition.before.all(TOKENS) if token["user_id"] == new["id"]}
+    if ended := tokens.with_descendants(revoked):
+        AuthToken.objects.filter(pk__in=ended).delete()
+        TokenMaker.objects.filter(pk__in=ended).delete()
+
+
+def _record_new_tokens(transition: Transition, actor: actors.Actor) -> None:
+    """Ties the new tokens to the actor's token, if it has one."""
+    for old, new in transition.changed(TOKENS):
+        if new and not old and actor.token is not None:
+            TokenMaker(new["digest"], actor.token).save()

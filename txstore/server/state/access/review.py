@@ -1,0 +1,37 @@
+"""Takes a transaction through the steps: check the rules, apply the consequences, and describe all of it."""
+
+from random import SystemRandom
+
+from django.utils import timezone
+
+from monitoring.models import this_host
+from txstore.protocol import audit
+from txstore.protocol.requests import Origin, Statement
+from txstore.server.accounts import actors
+from txstore.server.state.access import consequences, descriptions, rules
+from txstore.server.state.access.accounts import ADMIN_TOKEN, ROLE_TABLES, TOKENS, Accounts, Transition
+from txstore.server.state.tables import Rows, shared_tables
+
+
+def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
+    """Reviews SQLite's open transaction, which has the changes of all other hosts by now, and may add writes to it.
+
+    `before` has the former rows of the tables that it has touched, and `written` the names of those that it has
+    changed. Returns the statements for the audit log, which must commit with it. Raises Forbidden or another
+    StoreError.
+    """
+    if written.isdisjoint({*ROLE_TABLES, TOKENS, ADMIN_TOKEN}) or actors.only_checks_password.get():
+        return []
+    actor = actors.current()
+    transition = _transition(before)
+    rules.check(transition, actor)
+    consequences.apply(transition, actor)
+    if changes := descriptions.describe(_transition(before)):
+        origin = Origin(actor.via, actor.address, actor.name)
+        return [audit.insert_statement(changes, origin, timezone.now(), SystemRandom(), this_host())]
+    return []
+
+
+def _transition(before: dict[str, Rows]) -> Transition:
+    new = Accounts(lambda name: shared_tables()[name].rows())
+    return Transition(Accounts(lambda name: before[name] if name in before else new.rows(name)), new, set(before))
