@@ -64,7 +64,8 @@ def test_the_root_and_the_admin_lead_to_the_cluster_page(admin_client: Client, c
 
 def test_the_navigation_begins_with_the_pages_of_the_store(admin_client: Client, cluster: FakeCluster) -> None:
     text = admin_client.get("/admin/cluster/").content.decode()
-    links = re.findall(r'<a href="(/admin/[a-z/]*)" class="flex h-', text)
+    menu = text.partition('id="nav-sidebar-apps"')[2].partition('id="main"')[0]
+    links = re.findall(r'<a href="(/admin/[a-z/]*)"', menu)
     assert links[:2] == ["/admin/cluster/", "/admin/txstore/operation/"]
     assert len(links) == len(set(links))
     assert "/admin/transactions/" in links
