@@ -1,18 +1,17 @@
 #!/bin/sh
 # Installs what this project needs before its Python code can run.
 #
-#   bootstrap.sh python            name a missing Python, venv or compiler, change nothing
+#   bootstrap.sh python            name a missing Python or venv, change nothing
 #   bootstrap.sh venv FILE         the above, then .venv with the packages that FILE pins
 #   bootstrap.sh packages NAME...  install Debian packages as root, or list the missing ones
 #
-# The script takes SYSTEM_PYTHON if that is set and suitable. Otherwise it prefers the version in .python-version, for
-# which all packages have wheels, to a newer one.
+# The Python must have the version in .python-version, because not all packages work on a newer one. The script tries
+# SYSTEM_PYTHON first, if that is set.
 #
 # If something is missing, the script prints the command that installs it, changes nothing, and exits with 2.
 set -eu
 cd "$(dirname "$0")/.."
 read -r version <.python-version
-is_new="import sys; sys.exit(sys.version_info < (${version%.*}, ${version#*.}))"
 is_pinned="import sys; sys.exit(sys.version_info[:2] != (${version%.*}, ${version#*.}))"
 
 needs() {
@@ -35,25 +34,23 @@ find_python() {
 # Sets `python` to the one that makes .venv.
 choose_python() {
     # Debian ships the module venv without what it needs to put pip into a new environment.
-    python=$(find_python "$is_new" 'import venv, ensurepip')
+    python=$(find_python "$is_pinned" 'import venv, ensurepip')
     [ -n "$python" ] || report_missing_python
-    "$python" -c "$is_pinned" || command -v gcc >/dev/null ||
-        needs "txstore needs Python $version, or gcc to build a package for $python." "apt-get install gcc libc6-dev"
 }
 
 report_missing_python() {
-    python=$(find_python "$is_new")
+    python=$(find_python "$is_pinned")
     [ -z "$python" ] || needs "txstore needs the venv module of $python." "apt-get install python3-venv"
-    echo "txstore needs Python $version or newer. If your distribution has none, conda-forge has it, without root:" >&2
+    echo "txstore needs Python $version. If your distribution has none, conda-forge has it, without root:" >&2
     echo "    micromamba create -y -p ~/python$version -c conda-forge python=$version" >&2
     echo "    export SYSTEM_PYTHON=~/python$version/bin/python" >&2
     echo "docs/how-to/install.md#python names other ways." >&2
     exit 2
 }
 
-# Fails if .venv is missing or was moved, or if its Python is gone or too old.
+# Fails if .venv is missing or was moved, or if its Python is gone or of another version.
 has_venv() {
-    .venv/bin/python -c "import pip; $is_new" 2>/dev/null
+    .venv/bin/python -c "import pip; $is_pinned" 2>/dev/null
 }
 
 wanted_state() {

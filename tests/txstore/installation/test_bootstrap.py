@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -13,9 +14,8 @@ from tests.support.lint import ROOT
 
 SCRIPT = "txstore/bootstrap.sh"
 VERSION = (ROOT / ".python-version").read_text().strip()
-TOO_OLD = "exit 1"
+OTHER_VERSION = "exit 1"
 WITHOUT_VENV = 'case "$2" in *ensurepip*) exit 1 ;; esac'
-NEWER_THAN_PINNED = 'case "$2" in *!=*) exit 1 ;; esac'
 
 
 @pytest.fixture
@@ -51,9 +51,8 @@ def run(project: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     ("python", "line"),
     [
         (None, f"-c conda-forge python={VERSION}\n"),
-        (TOO_OLD, f"-c conda-forge python={VERSION}\n"),
+        (OTHER_VERSION, f"-c conda-forge python={VERSION}\n"),
         (WITHOUT_VENV, "apt-get install python3-venv"),
-        (NEWER_THAN_PINNED, "apt-get install gcc"),
     ],
 )
 def test_an_unsuitable_python_is_reported_and_nothing_is_created(project, command, python, line):
@@ -70,15 +69,14 @@ def fake_python(python: str) -> str:
     return f'case "$1" in -V) echo {python} ;; -m) exit 1 ;; esac'
 
 
-@pytest.mark.parametrize("default", [TOO_OLD, fake_python("newer")])
-def test_the_pinned_version_is_preferred_to_the_default_python(project, default):
-    fake(project, "python3", default)
+def test_the_pinned_version_is_found_beside_another_one(project):
+    fake(project, "python3", OTHER_VERSION)
     fake(project, f"python{VERSION}", fake_python("pinned"))
     assert "Making .venv with pinned\n" in run(project, "venv").stdout
 
 
 @pytest.mark.parametrize(
-    ("system", "chosen"), [("", "system"), (TOO_OLD, "path"), (WITHOUT_VENV, "path"), (None, "path")]
+    ("system", "chosen"), [("", "system"), (OTHER_VERSION, "path"), (WITHOUT_VENV, "path"), (None, "path")]
 )
 def test_the_system_python_is_preferred_if_it_is_suitable(project, system, chosen):
     if system is not None:
@@ -87,16 +85,18 @@ def test_the_system_python_is_preferred_if_it_is_suitable(project, system, chose
     assert f"Making .venv with {chosen}\n" in run(project, "venv").stdout
 
 
-def test_a_newer_python_is_taken_if_there_is_a_compiler(project):
-    fake(project, "python3", NEWER_THAN_PINNED)
-    fake(project, "gcc", "")
-    assert run(project, "python").returncode == 0
-
-
-@pytest.mark.parametrize(("python", "status"), [("exit 0", 0), (TOO_OLD, 2)])
+@pytest.mark.parametrize(("python", "status"), [("exit 0", 0), (OTHER_VERSION, 2)])
 def test_no_other_python_is_needed_once_the_environment_has_a_suitable_one(project, python, status):
     (project / "checkout/.venv/bin").mkdir(parents=True)
     fake(project, "python", python, "checkout/.venv/bin")
+    assert run(project, "python").returncode == status
+
+
+@pytest.mark.parametrize(("newer_by", "status"), [(-1, 2), (0, 0), (1, 2)])
+def test_only_the_pinned_version_is_suitable(project, newer_by, status):
+    """The Python that runs this test stands for the user's, and `.python-version` varies."""
+    (project / "checkout/.python-version").write_text(f"3.{sys.version_info.minor - newer_by}\n")
+    fake(project, "python3", f'exec {sys.executable} "$@"')
     assert run(project, "python").returncode == status
 
 
