@@ -21,7 +21,6 @@ import asyncio
 import logging
 import socket
 import ssl
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
@@ -29,6 +28,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
+from nodes.throttled_log import ThrottledLog
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import Bundle, Certificate, CredentialRole
 from txstore.protocol.frames import (
@@ -51,34 +51,9 @@ from txstore.protocol.handshake import (
 from txstore.protocol.ids import node_name
 from txstore.protocol.tls import TlsSession
 
-MAX_LOG_LINES = 20  # in each LOG_PERIOD_S
-LOG_PERIOD_S = 10.0
 _NO_CERTIFICATE = Certificate("")
 # TCP probes a connection after 10 s of silence and then every 5 s, and gives it up after 3 unanswered probes.
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
-
-
-class ThrottledLog:
-    """Limits the log lines that clients can cause, and later logs how many were suppressed."""
-
-    def __init__(self, log: logging.Logger) -> None:
-        self._log = log
-        self._began_at = -LOG_PERIOD_S
-        self._logged = self._suppressed = 0
-
-    def warn(self, message: str) -> None:
-        now = time.monotonic()
-        if now - self._began_at >= LOG_PERIOD_S:
-            if self._suppressed:
-                self._log.warning("%d more connections were closed for such reasons", self._suppressed)
-            self._began_at = now
-            self._logged = 0
-            self._suppressed = 0
-        if self._logged < MAX_LOG_LINES:
-            self._logged += 1
-            self._log.warning("%s", message)
-        else:
-            self._suppressed += 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +68,7 @@ class ConnectionLimits:
     # A node redials when data stays unacknowledged this long. TCP's own retries may take minutes after a partition.
     unacknowledged_s: float = 5.0
     buffer_bytes: int = 2 * MAX_NODE_BYTES  # unsent data per connection; several shards may answer at once
-    unauthenticated: int = 64  # accepted connections that have not proved a credential
+    unauthenticated: int = 1_100  # connections in their handshake; all clients and nodes may come at once
     clients: int = 1_000  # authenticated connections that do not come from nodes
 
 

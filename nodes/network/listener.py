@@ -5,8 +5,8 @@ so all numbers below it are in use. A socket whose number is too close to the pr
 
 *Invariants*: no accepted connection keeps one of the highest `RESERVED_FOR_FILES` numbers. No client keeps one of the
 `RESERVED_FOR_NODES` below these; transport.py checks that once the certificate is known. At most `max_unauthenticated`
-connections are unauthenticated, and a new one displaces the oldest. So idle connections cannot lock anybody out: a
-genuine handshake is displaced only if that many arrive within the milliseconds that it takes.
+connections are unauthenticated, with at most half of all descriptors, and a new one displaces the oldest. So idle
+connections cannot lock anybody out: a genuine handshake is displaced only if that many arrive while it runs.
 *Left out*: limits per user. Nodes authenticate programs, and only the web server authenticates users.
 """
 
@@ -22,7 +22,7 @@ from collections.abc import Callable
 
 from nodes.network.connection import Connection
 
-BACKLOG = 1024
+BACKLOG = 2048
 ACCEPT_BATCH = 32  # the most connections accepted in one turn of the loop
 RESERVED_FOR_FILES = 48
 RESERVED_FOR_NODES = 24
@@ -54,7 +54,7 @@ class Listener:
 
     def __init__(self, factory: Callable[[], Connection], max_unauthenticated: int, log: logging.Logger) -> None:
         self._factory = factory
-        self._max_unauthenticated = max_unauthenticated
+        self._max_unauthenticated = min(max_unauthenticated, descriptors_left(0) // 2)
         self._log = log
         self._unauthenticated: dict[Connection, None] = {}  # an ordered set, the oldest first
         self._listening: list[socket.socket] = []

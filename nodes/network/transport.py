@@ -26,8 +26,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
+from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, refuse_all
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
+from nodes.throttled_log import ThrottledLog
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import Bundle, Certificate, Credential, CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from tests.support.web import WebServer
 from txstore.protocol import ids
 
 PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
+_REFUSAL = re.compile(r"WARNING txstore.(pgwire (a connection from|\d+ more connections)|tls )")
 _CREATE_USERS = f"""
 from django.contrib.auth.models import Group, User
 for name, groups in {{"reader": ["readers"], "writer": ["writers"], "guessed": ["readers"], "nobody": []}}.items():
@@ -52,8 +54,12 @@ class SqlServer:
     def __exit__(self, *_: object) -> None:
         self.process.terminate()
         self.process.wait(TIMEOUT_S)
-        assert self.log.read_text() == "", "the server logs only its bugs"
+        assert self.unexpected_log_lines() == []
         assert "because of a bug" not in "".join(log.read_text() for log in self.cluster.directory.glob("nodes/n*/log"))
+
+    def unexpected_log_lines(self) -> list[str]:
+        """Returns all lines but those about refused connections. The server logs nothing else but its bugs."""
+        return [line for line in self.log.read_text().splitlines() if not _REFUSAL.search(line)]
 
     def _is_up(self) -> bool:
         with contextlib.suppress(psycopg.OperationalError), self.connect():

@@ -157,6 +157,13 @@ class Opened(Item):
     namespace: str
 
 
+class Refused(Item):
+    """Says for the SQL server's log why a session was not opened. Its client gets the error as Output."""
+
+    pid: int
+    reason: str
+
+
 class Phase(Enum):
     """The state of a session after an Output. If the node fails, this decides what the client is told."""
 
@@ -320,4 +327,4 @@ class Withdraw(Item):
 
 
 ToNode = Heartbeat | Detach | Open | Input | Cancel | Terminate | Disconnect | ListSessions | Answer
-FromNode = NodeState | Detach | Opened | Output | SessionList | Call | Withdraw
+FromNode = NodeState | Detach | Opened | Refused | Output | SessionList | Call | Withdraw

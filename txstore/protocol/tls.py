@@ -84,6 +84,11 @@ class TlsSession:
             self._ssl.unwrap()
         return self.output()
 
+    @property
+    def application_protocol(self) -> str | None:
+        """Returns the protocol on which both ends have agreed by ALPN, or None."""
+        return self._ssl.selected_alpn_protocol()
+
     def peer_certificate(self) -> dict[str, Any]:
         """Returns the fields of the other end's certificate, as `getpeercert` does."""
         return dict(self._ssl.getpeercert() or {})

@@ -213,10 +213,14 @@ class SessionManager:
             channel.close()
 
     async def _serve(self, server: _Server, user: UserState, channel: Channel, request: relay.Open) -> None:
-        database = await databases.find(self._gateway, request.database)
-        session = server.sessions[request.pid] = SqlSession(user, request.pid, channel, self._hub, database)
-        session.runner.endpoints = request.endpoints
-        session.start(database, request.settings)
+        try:
+            database = await databases.find(self._gateway, request.database)
+            session = server.sessions[request.pid] = SqlSession(user, request.pid, channel, self._hub, database)
+            session.runner.endpoints = request.endpoints
+            session.start(database, request.settings)
+        except (FatalError, StoreError) as error:
+            server.link.send(relay.Refused(request.pid, str(error)))
+            raise
         server.link.send(relay.Opened(request.pid, database.namespace))
         channel.send(messages.framed(b"K", request.cancel_key))  # BackendKeyData
         await ProtocolHandler(channel, session).run()

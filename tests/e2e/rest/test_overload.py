@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from nodes.network.listener import raise_descriptor_limit
 from tests.e2e.faults.soak import pss_mb
 from tests.support.cluster import LocalCluster
 from tests.support.logs import log_errors
@@ -186,7 +187,7 @@ def test_oversized_headers_are_refused(strict: WebServer) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "flood",
-    [b"GET / HTTP/1.1\r\n\r\n" * 14_000, b"GET / HTTP/1.1\r\n" + b"a:\r\n" * 62_000],
+    [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 14_000, b"GET / HTTP/1.1\r\n" + b"a:\r\n" * 62_000],
     ids=["requests", "headers"],
 )
 def test_one_packet_does_not_fill_the_memory(lenient: WebServer, bystander: ApiClient, flood: bytes) -> None:
@@ -266,6 +267,27 @@ def test_idle_connections_keep_nobody_out(few_connections: WebServer, tokens: di
         for _ in range(500):
             stack.enter_context(closing(connect(few_connections)))
         assert ApiClient(few_connections.address, tokens["bystander"]).rows("SELECT v FROM rows WHERE id = 2") == [[0]]
+
+
+def test_a_request_that_loses_its_connection_learns_why(few_connections: WebServer, tokens: dict[str, str]) -> None:
+    with ExitStack() as stack:
+        unfinished = stack.enter_context(closing(connect(few_connections, post("", b"{", length=2))))
+        assert ApiClient(few_connections.address, tokens["bystander"]).request("GET", "/healthz").status == 200
+        for _ in range(100):
+            stack.enter_context(closing(connect(few_connections)))
+        assert re.match(rb"HTTP/1.1 503 .*limit of 64 connections", read_to_eof(unfinished), re.DOTALL)
+    assert "limit of 64 connections" in few_connections.log.read_text()
+
+
+@pytest.mark.parametrize("count", [700, long(4_000)])
+def test_all_clients_may_connect_at_once(local_cluster: LocalCluster, count: int) -> None:
+    raise_descriptor_limit()
+    for server in run_server(local_cluster, TXSTORE_WEB_READ_S=FOR_EVER):
+        with ExitStack() as stack:
+            clients = [stack.enter_context(closing(connect(server))) for _ in range(count)]
+            for client in clients:
+                client.sendall(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                assert client.recv(1_000).startswith(b"HTTP/1.1 200")
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from nodes.network.connection import ConnectionLimits
-from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES
+from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, raise_descriptor_limit
 from tests.nodes.network.harness import (
     FAST_RETRY,
     RunAsync,
@@ -46,6 +46,18 @@ def descriptors(more: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (last + 1 + more, before[1]))
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, before)
         yield
+
+
+def test_all_clients_may_connect_at_once(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(1) as (n1,):
+            writers = await asyncio.gather(*[authenticate(n1) for _ in range(FAST_RETRY.clients)])
+            assert n1.transport.clients == FAST_RETRY.clients
+            for writer in writers:
+                writer.transport.abort()
+
+    raise_descriptor_limit()
+    run_async(scenario)
 
 
 def test_the_oldest_silent_connections_are_closed_and_clients_still_get_in(run_async: RunAsync) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from nodes.network import connection
+from nodes.throttled_log import MAX_LOG_LINES
 from tests.nodes.network.harness import (
     SHORT_HANDSHAKE,
     Node,
@@ -95,7 +95,7 @@ def test_garbage_from_unauthenticated_clients_closes_only_their_connections(run_
                 writer.write(garbage)
                 await must_be_closed(reader)
                 writer.close()
-            assert len(n1.log_lines) == connection.MAX_LOG_LINES  # unauthenticated clients must not fill the log
+            assert len(n1.log_lines) == MAX_LOG_LINES  # unauthenticated clients must not fill the log
             await must_still_serve(n1)
             assert n1.lost == []
 

@@ -25,7 +25,6 @@ from tests.support.cluster import HOST, free_ports
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.pgwire import startup as limits
-from txstore.server.pgwire.server import MAX_UNAUTHENTICATED
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 1_000))  # `make protocol-fuzz` sets more
 SAMPLES = [
@@ -136,19 +135,6 @@ def test_libpq_goes_on_to_the_next_host(server: SqlServer) -> None:
         assert connection.execute("SHOW statement_timeout").fetchone() == ("5s",)
 
 
-@pytest.mark.long
-def test_unauthenticated_clients_cannot_keep_others_out(server: SqlServer) -> None:
-    with ExitStack() as stack:
-        unauthenticated = [
-            stack.enter_context(socket.create_connection((HOST, server.port), TIMEOUT_S, ("127.0.0.9", 0)))
-            for _ in range(MAX_UNAUTHENTICATED + 10)
-        ]
-        server.connect("reader").close()
-        for each in unauthenticated:
-            with suppress(ConnectionResetError):
-                assert each.recv(1) == b""
-
-
 def mutated(random: Random, message: bytes) -> bytes:
     """Changes the body, so that the server still finds the next message."""
     body = bytearray(message[5:])
@@ -184,7 +170,7 @@ def test_malformed_messages_do_not_log_in(server: SqlServer, seed: int) -> None:
             outsider.sendall(start + b"".join(mutated(random, each) for each in rest))
             received = outsider.makefile("rb").read()
             assert framed(b"R", bytes(4)) not in received
-    assert server.log.read_text() == ""
+    assert server.unexpected_log_lines() == []
 
 
 @pytest.mark.fuzz

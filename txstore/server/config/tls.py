@@ -24,6 +24,7 @@ class Server(StrEnum):
 
 
 VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") for server in Server}
+PROTOCOLS = {Server.WEB: "http/1.1", Server.SQL: "postgresql"}  # their names in ALPN
 
 
 class TlsConfig(NamedTuple):
@@ -37,10 +38,13 @@ class TlsConfig(NamedTuple):
 
 
 class ServerCertificate(Reloading[TlsConfig]):
-    """A certificate chain and its key, which are loaded again when their files change. Both may be in one PEM file."""
+    """A certificate chain and its key, which are loaded again when their files change. Both may be in one PEM file.
 
-    def __init__(self, certificate: Path | str, key: Path | str) -> None:
-        super().__init__(lambda: _load(certificate, key), certificate, key)
+    The server accepts the `protocol` from clients that name theirs by ALPN.
+    """
+
+    def __init__(self, certificate: Path | str, key: Path | str, protocol: str = PROTOCOLS[Server.WEB]) -> None:
+        super().__init__(lambda: _load(certificate, key, protocol), certificate, key)
 
 
 def own_files(server: Server, environment: Mapping[str, str]) -> tuple[str, str] | None:
@@ -57,9 +61,9 @@ def server_certificate(server: Server, data_dir: DataDir, environment: Mapping[s
     default = data_dir.server_certificate_file
     try:
         if own:
-            return ServerCertificate(*own)
+            return ServerCertificate(*own, PROTOCOLS[server])
         # Only a host of a cluster on several machines uses TLS without being asked to.
-        return ServerCertificate(default, default) if data_dir.host() else None
+        return ServerCertificate(default, default, PROTOCOLS[server]) if data_dir.host() else None
     except (OSError, ValueError) as error:
         source = " or ".join(VARIABLES[server]) if own else default
         raise ImproperlyConfigured(f"{source} cannot be used: {error}") from error
@@ -98,7 +102,7 @@ def libpq_options(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str
     return {"sslmode": "verify-full", "sslrootcert": str(data_dir.ca_file)}
 
 
-def _load(certificate: Path | str, key: Path | str) -> TlsConfig:
+def _load(certificate: Path | str, key: Path | str, protocol: str) -> TlsConfig:
     from cryptography import x509  # this import is slow, and servers without TLS do not need it
     from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -106,6 +110,7 @@ def _load(certificate: Path | str, key: Path | str) -> TlsConfig:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ecdh_curve(CURVE)
     context.options |= ssl.OP_NO_RENEGOTIATION
+    context.set_alpn_protocols([protocol])
     context.load_cert_chain(certificate, key, password="")
     loaded = x509.load_pem_x509_certificate(Path(certificate).read_bytes())
     if (algorithm := loaded.signature_hash_algorithm) is None:

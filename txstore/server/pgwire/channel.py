@@ -1,33 +1,41 @@
 """Splits a client's bytes into messages until it has logged in. After that, relay.py takes over its connection.
 
-*Invariant*: a connection buffers little more than the one message that is wanted from it.
+*Invariant*: a connection holds at most MAX_UNREAD_BYTES, and its client keeps it waiting for at most PATIENCE_S in all.
+The time that the client waits for the server does not count.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import socket
 import ssl
 from collections.abc import Callable
 from typing import Any
 
+from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
+from nodes.throttled_log import ThrottledLog
+from txstore.server.tls_layer import TlsLayer
 
-READ_AHEAD_BYTES = 64 << 10  # reading pauses when this much has arrived beyond what is wanted
+MAX_UNREAD_BYTES = 32 << 10
+PATIENCE_S = 60.0  # like PostgreSQL's authentication_timeout
+
+_refusals = ThrottledLog(logging.getLogger("txstore.pgwire"))
 
 
 class FrontendChannel(asyncio.Protocol):
     """A client's connection before its session begins. "Frontend" is PostgreSQL's word for a client.
 
-    When the connection is made, it calls `on_opened` with itself. Reading and flushing raise ClientDisconnected, and a
-    message of more than `max_bytes` raises FatalError.
+    When the connection is made, it calls `on_opened` with itself. Reading and flushing raise ClientDisconnected, or
+    FatalError for a slow client or a message of more than `max_bytes`.
     """
 
-    _transport: asyncio.Transport  # from `connection_made` on
+    _transport: Any  # from `connection_made` on; the socket's transport, or `tls`
 
     def __init__(self, on_opened: Callable[[FrontendChannel], None]) -> None:
         self.is_closed = False
-        self.is_encrypted = False
+        self.tls: TlsLayer | None = None
         self.address = ""
         self.server_address = ""
         self.server_port = 0
@@ -35,10 +43,17 @@ class FrontendChannel(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._received = bytearray()
         self._unsent: list[bytes] = []
-        self._needed_bytes = 0
+        self._patience_s = PATIENCE_S  # what is left of it
         self._is_full = False  # the transport has asked to pause writing
-        self._is_paused = False  # reading is paused
         self._waiter: asyncio.Future[None] | None = None
+
+    @property
+    def is_encrypted(self) -> bool:
+        return self.tls is not None
+
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise ClientDisconnected
 
     # -- reading
 
@@ -79,19 +94,19 @@ class FrontendChannel(asyncio.Protocol):
 
     async def _fill(self, count: int) -> None:
         """Waits until `count` bytes can be read."""
-        self._needed_bytes = count
         while len(self._received) < count:
-            if self._is_paused and not self.is_closed:
-                self._is_paused = False
-                self._transport.resume_reading()
             await self._wait()
-        self._needed_bytes = 0
 
     async def _wait(self) -> None:
-        if self.is_closed:
-            raise ClientDisconnected
+        self.check_open()
         self._waiter = self._loop.create_future()
-        await self._waiter
+        deadline = self._loop.time() + self._patience_s
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._waiter
+        except TimeoutError:
+            raise FatalError(f"the client has not logged in within {PATIENCE_S:.0f} seconds", "57014") from None
+        self._patience_s = deadline - self._loop.time()
 
     # -- writing
 
@@ -100,21 +115,31 @@ class FrontendChannel(asyncio.Protocol):
         self._unsent.append(message)
 
     async def flush(self) -> None:
-        if self.is_closed:
-            raise ClientDisconnected
+        self.check_open()
         self._write()
         while self._is_full:
             await self._wait()
 
     def _write(self) -> None:
-        self._transport.write(b"".join(self._unsent))
+        if not self._transport.is_closing():
+            self._transport.write(b"".join(self._unsent))
         self._unsent = []
 
     def close(self) -> None:
         """Sends what the kernel takes at once, and drops the rest."""
-        if not self.is_closed and not self._transport.is_closing():
+        if not self.is_closed:
             self._write()
             self._transport.abort()
+        self.is_closed = True
+
+    def refuse(self, error: FatalError) -> None:
+        """Tells the client and the log why the connection ends, and closes it."""
+        self.log_refusal(error.fields["M"])
+        self.send(messages.error_response(error.fields))
+        self.close()
+
+    def log_refusal(self, reason: str) -> None:
+        _refusals.warn(f"a connection from {self.address} is refused: {reason!r}")  # it may quote the client
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
         """Gives the connection to another protocol, together with the bytes that are still unread."""
@@ -123,26 +148,26 @@ class FrontendChannel(asyncio.Protocol):
         self._write()
         self.is_closed = True
         self._transport.set_protocol(protocol)
-        if self._is_paused:
-            self._transport.resume_reading()
         protocol.connection_made(self._transport)
         if self._received:
             protocol.data_received(bytes(self._received))
 
-    async def encrypt(self, context: ssl.SSLContext) -> None:
-        """Accepts a request for TLS, and does the handshake."""
+    def accept_tls_request(self) -> None:
+        """Answers an SSLRequest with yes. Call `encrypt` next."""
         # Bytes that came before the handshake could be those of a man in the middle.
         if self._received:
             raise FatalError("received unencrypted data after the request for TLS")
-        self._transport.write(b"S")
-        try:
-            transport = await self._loop.start_tls(self._transport, self, context, server_side=True)
-        except OSError as error:
-            raise ClientDisconnected from error
-        if transport is None:  # the connection was lost right after the handshake
-            raise ClientDisconnected
-        self._transport = transport
-        self.is_encrypted = True
+        self.send(b"S")
+        self._write()
+
+    def encrypt(self, context: ssl.SSLContext) -> None:
+        """Passes all further bytes through TLS, including the unread ones. The handshake runs during the next read."""
+        self.check_open()
+        received = bytes(self._received)
+        self._received.clear()
+        socket_transport = self._transport
+        self._transport = self.tls = TlsLayer(context, self)
+        self.tls.take_over(socket_transport, received)
 
     # -- events of the loop
 
@@ -161,9 +186,9 @@ class FrontendChannel(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if len(self._received) >= self._needed_bytes + READ_AHEAD_BYTES and not self._is_paused:
-            self._is_paused = True
-            self._transport.pause_reading()
+        if len(self._received) > MAX_UNREAD_BYTES:
+            self._received.clear()
+            self.refuse(FatalError(f"at most {MAX_UNREAD_BYTES} bytes are allowed before the log-in is complete"))
         self._wake()
 
     def connection_lost(self, error: Exception | None) -> None:

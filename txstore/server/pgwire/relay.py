@@ -52,7 +52,7 @@ class Relay(asyncio.Protocol):
         self.connected_at = time.monotonic()
         self.connected_ms = round(time.time() * 1_000)
         self.is_answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._channel = channel
+        self.channel = channel
         self._transport: Any = None
         self._last = Output(self.pid, b"", 0, Phase.BUSY)  # the node's latest output, without its data
         # These count bytes since the session began.
@@ -107,7 +107,7 @@ class Relay(asyncio.Protocol):
         if not self.is_answered.done():
             self.is_answered.set_result(True)
         try:
-            self._channel.hand_over(self)
+            self.channel.hand_over(self)
         except ClientDisconnected:
             self.close()
             return False

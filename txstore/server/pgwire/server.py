@@ -1,9 +1,6 @@
 """Accepts connections of PostgreSQL's protocol, logs them in, and opens their sessions in the nodes.
 
 It also answers what these sessions ask of their SQL server, such as whether a user may still read (`_answer`).
-
-*Invariant*: at most MAX_UNAUTHENTICATED connections have not logged in, each for up to LOGIN_TIMEOUT_S. If one more
-arrives, the address that has most of them loses its oldest, so that a flood from one address does not keep others out.
 """
 
 import asyncio
@@ -13,7 +10,6 @@ import resource
 import secrets
 import signal
 import time
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 from weakref import WeakValueDictionary
@@ -21,7 +17,6 @@ from weakref import WeakValueDictionary
 from django.conf import settings
 
 from nodes.hangs import send_heartbeat
-from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol import relay
@@ -34,6 +29,7 @@ from txstore.server.config.tls import ServerCertificate
 from txstore.server.pgwire import admin_client, roles, startup, users
 from txstore.server.pgwire.activity import serve_admin
 from txstore.server.pgwire.admin_client import ADMIN_USER
+from txstore.server.pgwire.admission import LoginStage
 from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.cumulative_views import CUMULATIVE_SETS, CumulativeViews
 from txstore.server.pgwire.links import Links
@@ -42,8 +38,8 @@ from txstore.server.pgwire.statistics_views import StatisticsViews
 from txstore.server.pgwire.table_views import TableViews
 from txstore.server.state import follower
 
-MAX_UNAUTHENTICATED = 256
-LOGIN_TIMEOUT_S = 10.0
+OPEN_TIMEOUT_S = 30.0  # for the nodes to open a session
+CANCEL_TIMEOUT_S = 10.0
 DISCOVERY_BEATS = 10  # it reads the addresses of the nodes again after this many heartbeats
 
 log = logging.getLogger("txstore.pgwire")
@@ -60,8 +56,13 @@ class PgwireServer:
         self._start_ms = round(time.time() * 1_000)
         self._requires_tls = settings.DATA_DIR.host() is not None
         self._tasks: dict[FrontendChannel, asyncio.Task[None]] = {}
-        # The connections that have not logged in, and their addresses.
-        self._unauthenticated: dict[FrontendChannel, str] = {}
+        # Each connection needs a file descriptor. The soft limit is raised to the hard one, and those who have not
+        # logged in may use only half of it.
+        descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+        limit = min(MAX_SQL_CONNECTIONS, descriptors // 4)
+        self._negotiating = LoginStage(limit, drops_oldest=True)
+        self._authenticating = LoginStage(limit, drops_oldest=False)
         self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._links = Links(self._answer)
         self._statistics_views = StatisticsViews(self._links)
@@ -73,12 +74,12 @@ class PgwireServer:
         open transactions."""
         loop = asyncio.get_running_loop()
         stopping = asyncio.Event()
-        # Each connection needs a file descriptor, so the soft limit is raised to the hard one.
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stopping.set)
         follower.start()  # keeps this host's copy of Django's users up to date
-        listener = await loop.create_server(lambda: FrontendChannel(self._on_opened), address, port, backlog=1_024)
+        listener = await loop.create_server(
+            partial(FrontendChannel, self._on_opened), address, port, backlog=MAX_SQL_CONNECTIONS
+        )
         beats = itertools.count()
         while not stopping.is_set():
             if next(beats) % DISCOVERY_BEATS == 0:
@@ -92,55 +93,47 @@ class PgwireServer:
         self._links.close()
 
     def _on_opened(self, channel: FrontendChannel) -> None:
-        """Starts the task of a new connection. If too many have not logged in, it closes the oldest of the busiest
-        address.
-        """
-        self._unauthenticated[channel] = normalize_address(channel.address)
         self._tasks[channel] = asyncio.create_task(self._run(channel))
-        if len(self._unauthenticated) > MAX_UNAUTHENTICATED:
-            ((busiest, _),) = Counter(self._unauthenticated.values()).most_common(1)
-            oldest = next(candidate for candidate, address in self._unauthenticated.items() if address == busiest)
-            del self._unauthenticated[oldest]
-            oldest.close()
-            asyncio.get_running_loop().call_soon(self._tasks[oldest].cancel)  # after the task has begun
 
     async def _run(self, channel: FrontendChannel) -> None:
-        """Serves one connection until its session is open, and sends the client any error that comes before."""
+        """Serves one connection until its session is open, and refuses it for any error that comes before."""
         try:
             await self._handle_startup(channel)
-        except ClientDisconnected, TimeoutError:
+        except ClientDisconnected:
             pass
         except FatalError as error:
-            channel.send(messages.error_response(error.fields))
+            channel.refuse(error)
         except StoreError as error:
-            channel.send(messages.error_response(FatalError(str(error), error.info.sqlstate).fields))
+            channel.refuse(FatalError(str(error), error.info.sqlstate))
         except Exception:
             log.exception("a connection ends because of a bug")
             message = "a bug in the SQL server, which its log describes, ends the connection; the outcome is unknown"
-            channel.send(messages.error_response(FatalError(message, "XX000").fields))
+            channel.refuse(FatalError(message, "XX000"))
         finally:
-            self._unauthenticated.pop(channel, None)
             del self._tasks[channel]
             channel.close()
 
     async def _handle_startup(self, channel: FrontendChannel) -> None:
         """Serves a request to cancel, or the admin's log-in, or else logs a user in and opens the session."""
-        async with asyncio.timeout(LOGIN_TIMEOUT_S):
+        with self._negotiating.holding(channel):
             channel.address = await startup.client_address(channel)
-            if channel in self._unauthenticated:
-                self._unauthenticated[channel] = normalize_address(channel.address)
+        with self._negotiating.holding(channel):  # now under the address that a load balancer has named
             tls = self._certificate.read() if self._certificate else None
             parameters = await startup.negotiate(channel, tls, self._requires_tls)
+        with self._authenticating.holding(channel):
             if isinstance(parameters, startup.CancelRequest):
                 await self._cancel(parameters.key, normalize_address(channel.address))
                 return
-            account = await startup.authenticate(channel, parameters, tls)
-            if account.name == ADMIN_USER:
-                await serve_admin(channel, self._links)
-                return
-            self._unauthenticated.pop(channel, None)
-            while not await self._open_session(channel, account, parameters):
-                pass
+            login = await startup.authenticate(channel, parameters, tls)
+        if login.account.name == ADMIN_USER:
+            await serve_admin(channel, self._links)
+            return
+        try:
+            async with asyncio.timeout(OPEN_TIMEOUT_S):
+                while not await self._open_session(channel, login.account, parameters):
+                    pass
+        except TimeoutError:
+            raise FatalError(f"no node has opened the session within {OPEN_TIMEOUT_S:.0f} seconds", "57P03") from None
 
     async def _cancel(self, key: bytes, address: str) -> None:
         """Serves a CancelRequest with this key, which has come from `address`.
@@ -155,8 +148,8 @@ class PgwireServer:
         else:
             # A key stays valid after its session has ended, so anybody who had one can make this server ask all the
             # others. Each address gets one such request at a time, so that it cannot occupy all threads.
-            async with self._cancelling.setdefault(address, asyncio.Lock()):
-                with suppress(StoreError):  # the protocol has no answer
+            with suppress(StoreError, TimeoutError):  # the protocol has no answer
+                async with asyncio.timeout(CANCEL_TIMEOUT_S), self._cancelling.setdefault(address, asyncio.Lock()):
                     await admin_client.signal(admin_client.AdminCommand.CANCEL, pid)
 
     async def _open_session(self, channel: FrontendChannel, account: Account, parameters: dict[str, str]) -> bool:

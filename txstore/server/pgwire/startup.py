@@ -8,6 +8,7 @@ import ipaddress
 import math
 import re
 import struct
+import time
 from functools import cache
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ from txstore.server.pgwire.users import Login
 
 MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
 MAX_PROXY_BYTES = 107  # the longest header of the PROXY protocol's version 1
+FRESH_S = 1.0  # a user who was looked up longer ago is looked up again at the end of the log-in
 # These limit wrong passwords. There is no limit for a name alone, because anybody could then lock an application out.
 USER_AT_ADDRESS = AttemptLimit(10, 60)
 ADDRESS = AttemptLimit(100, 60)
@@ -36,6 +38,7 @@ _VERSION = 3 << 16
 _CANCEL = 80877102
 _TLS = 80877103
 _GSS = 80877104
+_HANDSHAKE = b"\x16"  # the first byte of TLS
 # These are the codes of AuthenticationOk, AuthenticationSASL, AuthenticationSASLContinue and AuthenticationSASLFinal.
 _OK = 0
 _SASL = 10
@@ -77,11 +80,20 @@ async def negotiate(
     If the server `requires_tls`, every client must use it. Otherwise only clients on other machines must, and only if
     the server has a certificate in `tls`. Raises FatalError.
     """
+    if await channel.next_type() == _HANDSHAKE:  # sslnegotiation=direct
+        if tls is None:
+            raise FatalError("the client has begun with TLS, which this server does not offer", "0A000")
+        channel.encrypt(tls.context)
+        await channel.next_type()  # the handshake is complete once data arrives
+        # This keeps a request that was meant for another service with the same certificate from being read as SQL.
+        if channel.tls is None or channel.tls.session.application_protocol is None:
+            raise FatalError('a connection that begins with TLS must name the protocol "postgresql" by ALPN')
     offers = {_TLS, _GSS}  # a client may ask for each kind of encryption once
     while (code := int.from_bytes((body := await channel.startup(MAX_STARTUP_BYTES))[:4], "big")) in offers:
         offers.remove(code)
-        if code == _TLS and tls is not None:
-            await channel.encrypt(tls.context)
+        if code == _TLS and tls is not None and not channel.is_encrypted:
+            channel.accept_tls_request()
+            channel.encrypt(tls.context)
         else:
             channel.send(b"N")  # declines it
             await channel.flush()
@@ -106,15 +118,15 @@ async def negotiate(
     return {name: value for name, value in parameters.items() if name not in unknown}
 
 
-async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Account:
-    """Runs the SCRAM exchange, and returns the user's account.
+async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Login:
+    """Runs the SCRAM exchange, and returns the user.
 
     Raises FatalError unless the client knows the password of a user who may read, or Unavailable if only the store
     could tell.
     """
     name = parameters.get("user", "")[:200]
     address = normalize_address(channel.address)
-    login = await users.run_login_step(address, lambda: _login_of(name))
+    login = await _login_of(channel, name, time.monotonic())
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
     # An unknown user goes through the whole exchange too, and gets the same error as for a wrong password.
     exchange = scram.ScramServer(name, login and login.verifier, binding)
@@ -122,9 +134,13 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         mechanisms = [scram.SCRAM_SHA_256_PLUS, scram.SCRAM_SHA_256] if binding else [scram.SCRAM_SHA_256]
         first = MessageReader(await _sasl_round_trip(channel, _SASL, messages.strings(*mechanisms, "")))
         final = await _sasl_round_trip(channel, _CHALLENGE, exchange.challenge(first.string(), first.cell() or b""))
-        proof = await users.run_login_step(address, lambda: _verify_rate_limited(exchange, final, name, address))
+        proof = await users.PROOFS.run(channel, lambda: _verify_rate_limited(exchange, final, name, address))
     except ValueError as error:
         raise FatalError(str(error)) from None
+    if proof is not None and login is not None:
+        # A client could otherwise begin with an old password, and wait with its proof until it suits it.
+        present = await _login_of(channel, name, time.monotonic() - FRESH_S)
+        login = present if present and present.identity == login.identity else None
     if proof is None or login is None:
         raise FatalError(f'password authentication failed for user "{name}"', "28P01")
     channel.send(messages.authentication(_FINAL, proof) + messages.authentication(_OK))
@@ -133,11 +149,11 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
             raise Unavailable(login.account.unconfirmed_message)
         message = f'the user "{name}" may not read the store'
         raise FatalError(message, "28000", "That requires the group readers or writers.")
-    return login.account
+    return login
 
 
-def _login_of(name: str) -> Login | None:
-    return _admin_login(admin_password()) if name == ADMIN_USER else users.look_up(username=name)
+async def _login_of(channel: FrontendChannel, name: str, since: float) -> Login | None:
+    return _admin_login(admin_password()) if name == ADMIN_USER else await users.find_login(channel, name, since)
 
 
 @cache

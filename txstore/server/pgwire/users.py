@@ -4,6 +4,7 @@ Django's database blocks, so this work runs in threads, and not on the event loo
 """
 
 import asyncio
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,19 +19,19 @@ from txstore.errors import StoreError, Unavailable
 from txstore.protocol.relay import Account
 from txstore.protocol.roles import FIRST_USER, role_name
 from txstore.server.accounts import scram
+from txstore.server.accounts.lockout import normalize_address
 from txstore.server.models import RoleOptions
+from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.roles.admission import PERMISSIONS, is_admitted
 from txstore.server.state import follower, remote, replica
 
 MAX_CONNECTIONS = 1_000  # of one user to one SQL server
+MAX_RECENT_LOGINS = 1_000
 
-
-# Unauthenticated clients can keep _LOGIN_THREAD busy, so the checks of open sessions have their own.
-_LOGIN_THREAD = ThreadPoolExecutor(1, "logs users in")
+# Unauthenticated clients can keep the threads of the log-in busy, so the checks of open sessions have their own.
 _RECHECK_THREAD = ThreadPoolExecutor(1, "checks users")
 _ROLE_THREAD = ThreadPoolExecutor(1, "changes roles")
 _edit_locks = WeakValueDictionary[int, asyncio.Lock]()  # by user
-_login_locks = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
 
 class Login(NamedTuple):
@@ -39,14 +40,46 @@ class Login(NamedTuple):
     account: Account
     verifier: scram.Verifier | None
 
+    @property
+    def identity(self) -> object:
+        return self.account.id, self.verifier
 
-async def run_login_step[T](address: str, function: Callable[[], T]) -> T:
-    """Runs a step of a log-in in a thread. Raises Unavailable.
 
-    Each address has only one step in the thread's queue, so that a flood from one address does not hold up the others.
+class LoginQueue:
+    """Runs one step of all log-ins in a thread. The addresses take turns, so a flood from one holds up no other."""
+
+    def __init__(self, name: str) -> None:
+        self._thread = ThreadPoolExecutor(1, name)
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()  # by address
+
+    async def run[T](self, channel: FrontendChannel, function: Callable[[], T]) -> T:
+        """Returns the function's result. Raises Unavailable, or ClientDisconnected if the client has given up."""
+        async with self._locks.setdefault(normalize_address(channel.address), asyncio.Lock()):
+            channel.check_open()
+            return await in_thread(self._thread, function)
+
+
+# With one queue for both steps, no client of a crowd would get in before all of them were looked up.
+_LOOKUPS = LoginQueue("looks users up")
+PROOFS = LoginQueue("checks passwords")
+_recent_logins: dict[str, tuple[float, Login | None]] = {}  # by name, with the time at which the lookup began
+
+
+async def find_login(channel: FrontendChannel, name: str, since: float) -> Login | None:
+    """Works like `look_up`, but shares any lookup that has begun `since` this time of the monotonic clock.
+
+    So the thousand connections of an application need only a few lookups.
     """
-    async with _login_locks.setdefault(address, asyncio.Lock()):
-        return await in_thread(_LOGIN_THREAD, function)
+
+    def look_up_once() -> Login | None:
+        if name not in _recent_logins or _recent_logins[name][0] < since:
+            if len(_recent_logins) >= MAX_RECENT_LOGINS:
+                _recent_logins.clear()
+            _recent_logins[name] = time.monotonic(), look_up(username=name)
+        return _recent_logins[name][1]
+
+    recent = _recent_logins.get(name)
+    return recent[1] if recent and recent[0] >= since else await _LOOKUPS.run(channel, look_up_once)
 
 
 async def in_thread[T](thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:

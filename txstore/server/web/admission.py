@@ -76,7 +76,7 @@ class CallerCache:
 
 
 PHASES = 10  # the sweeps in one second
-ANONYMOUS_SHARE = 8  # anonymous callers get one in this many connections
+ANONYMOUS_SHARE = 8  # on a full server, anonymous callers keep one in this many connections
 BYTES_PER_SECOND = 8 << 20  # from one caller, over all its connections
 # All anonymous callers share this many new connections and requests a second. Each blocks the event loop for half a
 # millisecond (measured).
@@ -106,16 +106,17 @@ class LimitedConnection(Protocol):
     def resume(self) -> None:
         """Resumes reading."""
 
-    def end(self) -> None:
-        """Closes the connection at once. It calls the limiter's `remove` soon afterwards."""
+    def refuse(self, reason: str) -> None:
+        """Closes the connection at once, and says why. It calls the limiter's `remove` soon afterwards."""
 
 
 class ConnectionLimiter:
     """Limits the number of connections, their memory, and the rate at which they are read.
 
     It allows `max_connections` connections, with `max_bytes` bytes of buffers in total. When connections or memory run
-    short, the user or address that has the most loses its longest-idle or largest connection. Anonymous callers
-    together may have only an eighth of all connections.
+    short, the user or address that has the most loses its longest-idle or largest connection. Every connection is
+    anonymous until its first answer, so these may use all free room. But while they have more than an eighth of a full
+    server, they push out only each other.
 
     An owner that has sent BYTES_PER_SECOND is paused until the next second. Anonymous callers share
     ANONYMOUS_PER_SECOND new connections and requests, and an address that has used its share is paused too.
@@ -137,13 +138,12 @@ class ConnectionLimiter:
         return self._count[True] + self._count[False]
 
     def add(self, connection: LimitedConnection) -> None:
-        """Adds a new connection. Above a limit, it closes an idle one, or else the new one."""
+        """Adds a new connection. Above the limit, it closes an idle one, or else the new one."""
         self._owners.setdefault(connection.owner, {})[connection] = None
         self._count[connection.is_authenticated] += 1
-        if self._count[False] > self._max_anonymous:
-            self._end(self._longest_idle(anonymous_only=True) or connection)
-        elif len(self) > self._max_connections:
-            self._end(self._longest_idle(anonymous_only=False) or connection)
+        if len(self) > self._max_connections:
+            idle = self._longest_idle(anonymous_only=self._count[False] > self._max_anonymous)
+            self._refuse(idle or connection, f"The server has its limit of {self._max_connections} connections")
 
     def remove(self, connection: LimitedConnection) -> None:
         """Removes the connection, if it is still there."""
@@ -230,11 +230,11 @@ class ConnectionLimiter:
             owned = max(buffered.values(), key=lambda owned: sum(owned.values()))
             connection = max(owned, key=lambda connection: owned[connection])
             total -= owned.pop(connection)
-            self._end(connection)
+            self._refuse(connection, f"The server's {self._max_bytes >> 20} MiB for requests and responses are full")
 
-    def _end(self, connection: LimitedConnection) -> None:
+    def _refuse(self, connection: LimitedConnection, reason: str) -> None:
         self.remove(connection)
-        connection.end()
+        connection.refuse(reason)
 
 
 MAX_RETRY_AFTER_S = 60

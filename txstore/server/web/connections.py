@@ -7,6 +7,7 @@ gets more time while at least RATE bytes pass per second. `admission.py` limits 
 that answer for the response to its next request.
 """
 
+import logging
 import re
 import select
 import time
@@ -15,11 +16,12 @@ from typing import Any, Protocol
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol
 
 from nodes.hangs import send_heartbeat
+from nodes.throttled_log import ThrottledLog
 from txstore.errors import ErrorInfo
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.server.config.environment import WebLimits
 from txstore.server.web.admission import ConnectionLimiter
-from txstore.server.web.responses import problem
+from txstore.server.web.responses import RawResponse, problem
 
 UPGRADE_HEADER = re.compile(rb"\r\nupgrade:", re.IGNORECASE)
 RATE = 64 << 10  # bytes per second
@@ -30,6 +32,8 @@ MAX_PIPELINED = 64
 MAX_REQUEST_BYTES = MAX_MESSAGE_BYTES + (12 << 20)
 """The server refuses a body over the API's limit, but reads and discards it, so that the sender gets to see the error.
 Beyond this size it closes the connection instead."""
+
+_refusals = ThrottledLog(logging.getLogger("txstore.web"))
 
 
 class ParserLimitExceeded(Exception):
@@ -158,10 +162,12 @@ class HttpConnection(HttpToolsProtocol):
         if self.job is not None or self._has_responded or self.transport.is_closing():
             self.transport.abort()
             return
-        response = problem(ErrorInfo("bad_request", f"{msg.rstrip('.')}. The connection is closed."))
+        self._send_last(problem(ErrorInfo("bad_request", f"{msg.rstrip('.')}. The connection is closed.")))
+        self.transport.close()
+
+    def _send_last(self, response: RawResponse) -> None:
         head = [STATUS_LINE[response.status], *(b"%s: %s\r\n" % header for header in response.headers)]
         self.transport.write(b"".join([*head, b"connection: close\r\n\r\n", response.body]))
-        self.transport.close()
 
     # asgi.py calls these methods.
 
@@ -237,6 +243,14 @@ class HttpConnection(HttpToolsProtocol):
             self._early = b""
             if early:
                 self.data_received(early)
+
+    def refuse(self, reason: str) -> None:
+        """Closes the connection and logs why. A request that has not begun to run gets the reason as its answer."""
+        _refusals.warn(f"a connection from {self.address} is closed: {reason}")
+        is_asking = bool(self._early) or (self._is_arriving and self.scope is not None)
+        if is_asking and self.job is None and not self._has_responded and not self.transport.is_closing():
+            self._send_last(problem(ErrorInfo("unavailable", f"{reason}. Nothing happened.", retryable=True), 1))
+        self.end()
 
     def end(self) -> None:
         self.transport.abort()

@@ -15,11 +15,11 @@ from txstore.server.config.tls import ServerCertificate
 from txstore.server.databases import registry
 from txstore.server.launcher.supervisor import STOP_S
 from txstore.server.state import follower
+from txstore.server.tls_layer import TlsLayer
 from txstore.server.web import metrics
 from txstore.server.web.admission import PHASES, ConnectionLimiter
 from txstore.server.web.asgi import AsgiApplication, configure_gc
 from txstore.server.web.connections import HttpConnection
-from txstore.server.web.https import TlsLayer
 
 RESERVED_DESCRIPTORS = 512
 """This many descriptors are reserved for connections to nodes and databases, and for static files."""
@@ -50,6 +50,7 @@ def serve(
         host=address,
         port=port,
         http=cast(Any, partial(_new_connection, limiter, limits, certificate)),
+        backlog=connections,
         timeout_keep_alive=limits.idle_s,
         # The server must have ended by itself before the supervisor kills it.
         timeout_graceful_shutdown=int(STOP_S) - 2,

@@ -50,13 +50,13 @@ class FakeConnection:
     def resume(self) -> None:
         self.is_paused = False
 
-    def end(self) -> None:
+    def refuse(self, reason: str) -> None:
         self.is_ended = True
 
 
 @pytest.fixture
 def limiter() -> ConnectionLimiter:
-    """Allows 16 connections, 2 of them unauthenticated, and 100 bytes."""
+    """Allows 16 connections and 100 bytes."""
     return ConnectionLimiter(16, 100)
 
 
@@ -102,7 +102,13 @@ def test_anonymous_callers_only_push_each_other_out(limiter: ConnectionLimiter) 
     logged_in = [FakeConnection(limiter, "anna") for _ in range(5)]
     anonymous = [FakeConnection(limiter, "192.0.2.1", is_authenticated=False) for _ in range(30)]
     assert not any(connection.is_ended for connection in logged_in)
-    assert [connection.is_ended for connection in anonymous] == [True] * 28 + [False] * 2
+    assert [connection.is_ended for connection in anonymous] == [True] * 19 + [False] * 11
+
+
+def test_a_newcomer_finds_room_on_a_server_that_users_have_filled(limiter: ConnectionLimiter) -> None:
+    logged_in = [FakeConnection(limiter, "anna") for _ in range(16)]
+    assert not FakeConnection(limiter, "192.0.2.1", is_authenticated=False).is_ended
+    assert logged_in[0].is_ended
 
 
 def test_a_valid_token_authenticates_a_connection(limiter: ConnectionLimiter) -> None:

@@ -1,30 +1,40 @@
-"""Puts TLS between a socket and its HTTP connection.
+"""Puts TLS between a socket and a connection of the web server or the SQL server.
 
-The event loop's own TLS hides a connection until its handshake is done, so the limits of `admission.py` and
-`connections.py` would miss callers who never finish one. It also could not pick up a renewed certificate.
+The event loop's own TLS hides a connection until its handshake is done, so the servers' limits would miss callers who
+never finish one. It also could not pick up a renewed certificate, or begin with bytes that were already read.
 """
 
 import asyncio
+import logging
 import ssl
 from typing import Any
 
 from nodes.hangs import send_heartbeat
+from nodes.throttled_log import ThrottledLog
 from txstore.protocol.tls import TlsSession
 
 USE_HTTPS = b"HTTP/1.0 400 Bad Request\r\ncontent-type: text/plain\r\n\r\nThis port speaks only HTTPS: use https://.\n"
 
+_failures = ThrottledLog(logging.getLogger("txstore.tls"))
+
 
 class TlsLayer(asyncio.Protocol):
-    """Decrypts and encrypts between a socket and the HTTP protocol `inner`.
+    """Decrypts and encrypts between a socket and the protocol `inner`.
 
     The socket's transport sees it as its protocol, and `inner` sees it as its transport.
     """
 
     def __init__(self, context: ssl.SSLContext, inner: asyncio.Protocol) -> None:
         self._context = context
-        self._tls = TlsSession(context)
+        self.session = TlsSession(context)
         self._inner: Any = inner
         self._transport: Any = None
+
+    def take_over(self, transport: Any, received: bytes) -> None:
+        """Begins TLS on a connection that `inner` already has. `received` is the beginning of the handshake."""
+        self._transport = transport
+        transport.set_protocol(self)
+        self.data_received(received)
 
     # The event loop calls these methods.
 
@@ -35,14 +45,16 @@ class TlsLayer(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         send_heartbeat()  # a handshake is progress too (see HttpConnection)
         try:
-            plain = self._tls.decrypt(data)
+            plain = self.session.decrypt(data)
         except ssl.SSLError as error:
+            address = (self._transport.get_extra_info("peername") or [""])[0]
+            _failures.warn(f"TLS with {address} has failed: {error.reason}")
             # A client that speaks plain HTTP gets a readable answer, and any other gets the TLS alert.
-            self._transport.write(USE_HTTPS if error.reason == "HTTP_REQUEST" else self._tls.output())
+            self._transport.write(USE_HTTPS if error.reason == "HTTP_REQUEST" else self.session.output())
             self._transport.close()
             return
         # TLS may have to answer by itself, as during the handshake.
-        if output := self._tls.output():
+        if output := self.session.output():
             self._transport.write(output)
         if plain:
             self._inner.data_received(plain)
@@ -59,19 +71,22 @@ class TlsLayer(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._inner.resume_writing()
 
-    # The HTTP connection calls these methods.
+    # The inner protocol calls these methods.
+
+    def set_protocol(self, inner: asyncio.Protocol) -> None:
+        self._inner = inner
 
     def write(self, data: bytes) -> None:
-        if data and not self._transport.is_closing():
-            self._transport.write(self._tls.encrypt(data))
+        if data and self.session.is_established and not self._transport.is_closing():
+            self._transport.write(self.session.encrypt(data))
 
     def writelines(self, pieces: list[bytes]) -> None:
         """uvicorn does not call this yet. If it did, `__getattr__` would send the pieces without encryption."""
         self.write(b"".join(pieces))
 
     def close(self) -> None:
-        if self._tls.is_established and not self._transport.is_closing():
-            self._transport.write(self._tls.close_notify())
+        if self.session.is_established and not self._transport.is_closing():
+            self._transport.write(self.session.close_notify())
         self._transport.close()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
