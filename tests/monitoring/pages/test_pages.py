@@ -64,7 +64,7 @@ def test_the_root_and_the_admin_lead_to_the_cluster_page(admin_client: Client, c
 
 def test_the_navigation_begins_with_the_pages_of_the_store(admin_client: Client, cluster: FakeCluster) -> None:
     text = admin_client.get("/admin/cluster/").content.decode()
-    menu = text.partition('id="nav-sidebar-apps"')[2].partition('id="main"')[0]
+    menu = text.partition('id="nav-sidebar-apps"')[2].partition("openUserLinks")[0]  # the user's links follow
     links = re.findall(r'<a href="(/admin/[a-z/]*)"', menu)
     assert links[:2] == ["/admin/cluster/", "/admin/txstore/operation/"]
     assert len(links) == len(set(links))
