@@ -52,7 +52,7 @@ class BrowserOnlyMixin:
 class SecurityHeaders(BrowserOnlyMixin, ContentSecurityPolicyMiddleware):
     """Sets the headers that txstore/server/config/http.py defines. Behind TLS, it makes all cookies Secure."""
 
-    def process_response(self, request: HttpRequest, response: HttpResponseBase) -> HttpResponseBase:
+    def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         response.headers["Permissions-Policy"] = PERMISSIONS_POLICY
         if request.is_secure() or settings.PUBLIC_URL.startswith("https:"):
             for cookie in response.cookies.values():
