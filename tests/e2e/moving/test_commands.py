@@ -301,12 +301,12 @@ def test_an_open_writer_fails_the_cutover_and_is_named(move: Move) -> None:
 
 
 @pytest.mark.long
-def test_an_enabled_subscription_fails_the_cutover_because_it_would_pass_the_fence(move: Move) -> None:
+def test_an_enabled_subscription_fails_the_cutover(move: Move) -> None:
     move.source.execute("CREATE SUBSCRIPTION feed CONNECTION 'port=1' PUBLICATION news WITH (connect = false)")
     try:
         move.source.execute("ALTER SUBSCRIPTION feed ENABLE")
         move.follow()
-        assert "the store never gets: feed" in move.run("cutover", "--yes", status=1)
+        assert "the store would never get: feed" in move.run("cutover", "--yes", status=1)
         assert move.writable_sides() == {"source"}
         move.source.execute("ALTER SUBSCRIPTION feed DISABLE")
         move.run("cutover", "--yes")

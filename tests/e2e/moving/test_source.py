@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 from psycopg.errors import ReadOnlySqlTransaction
 
@@ -20,8 +21,10 @@ from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.moving.changes import Change, SequenceValue, Table, Truncate
 from txstore.server.moving.errors import FenceBlocked, MoveError, SchemaChanged, SlotLost, SourceUnavailable
-from txstore.server.moving.source import catalog, fence, publication, schema_watch, slots, snapshots
+from txstore.server.moving.source import catalog, fence, obstacles, publication, schema_watch, slots, snapshots
 from txstore.server.moving.source.address import Connection, Source
+from txstore.server.moving.source.dump import dump_schema
+from txstore.server.moving.source.staging import Sign, Stage
 from txstore.server.moving.source.stream import Begin, ChangeStream, Commit, Event, Reached
 
 PASSWORD = "s3cret p@ss/w'rd"
@@ -32,7 +35,9 @@ _numbers = itertools.count()
 @pytest.fixture(scope="module", params=[pytest.param(BINARIES, id="pinned"), long(BINARIES_15, id="15")])
 def server(request: pytest.FixtureRequest) -> Iterator[PostgresServer]:
     settings = ("wal_level=logical", "fsync=off", "shared_buffers=16MB", "max_replication_slots=3", "autovacuum=off")
-    started = PostgresServer(*settings, "wal_writer_delay=10s", binaries=request.param)
+    started = PostgresServer(
+        *settings, "wal_writer_delay=10s", "wal_retrieve_retry_interval=200ms", binaries=request.param
+    )
     (started.directory / "data/pg_hba.conf").write_text("host all postgres all trust\nhost all all all scram-sha-256\n")
     try:
         started.start()
@@ -40,6 +45,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[PostgresServer]:
             password = psycopg.sql.Literal(PASSWORD).as_string()
             admin.execute(f"CREATE ROLE shop LOGIN PASSWORD {password}")
             admin.execute(f"CREATE ROLE mover LOGIN REPLICATION PASSWORD {password} IN ROLE shop")
+            admin.execute("GRANT SET ON PARAMETER session_replication_role TO mover")
         yield started
     finally:
         started.end()
@@ -151,7 +157,8 @@ def test_a_malformed_address_is_refused_without_its_password(address):
 def test_only_the_environment_has_the_password():
     source = Source("postgresql://mover:hunter%402@db:5433/shop?sslpassword=hunter3")
     assert "hunter" not in source.address + repr(source)
-    assert source.environment()["PGPASSWORD"] == "hunter@2"
+    with source.environment() as variables:
+        assert variables["PGPASSWORD"] == "hunter@2"
 
 
 def test_the_stored_address_does_not_depend_on_the_directory(tmp_path, monkeypatch):
@@ -632,6 +639,36 @@ def test_the_fence_refuses_every_write_until_it_is_lifted(db):
             conn.execute(write)
 
 
+def test_only_the_movers_role_can_ask_to_pass_the_fence(db):
+    db.publish("CREATE TABLE a (n int)")
+    fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+    with pytest.raises(ReadOnlySqlTransaction):
+        db.app.execute(f"SET txstore.mover = '{db.name}'; INSERT INTO a VALUES (1)")
+
+
+def test_the_fence_refuses_a_subscription_that_is_enabled_later(server, db, stack):
+    upstream = Database(server, stack)
+    upstream.publish("CREATE TABLE a (n int PRIMARY KEY)")
+    db.app.execute("CREATE TABLE a (n int PRIMARY KEY)")
+    admin = db.connect("postgres")
+    address = make_conninfo(server.address, dbname=upstream.dbname)
+    options = f"connect = false, slot_name = {upstream.name}"
+    admin.execute(f"CREATE SUBSCRIPTION feed CONNECTION '{address}' PUBLICATION {upstream.name} WITH ({options})")
+    try:
+        fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+        admin.execute("ALTER SUBSCRIPTION feed ENABLE")
+        admin.execute("ALTER SUBSCRIPTION feed REFRESH PUBLICATION WITH (copy_data = false)")
+        upstream.app.execute("INSERT INTO a VALUES (1)")
+        attempts = "SELECT 1 FROM pg_stat_subscription_stats WHERE apply_error_count > 0 UNION TABLE a"
+        eventually(lambda: db.rows(attempts))
+        assert db.rows("TABLE a") == []
+        fence.lift_fence(db.conn, db.name)
+        eventually(lambda: db.rows("TABLE a") == [(1,)])
+    finally:
+        admin.execute("ALTER SUBSCRIPTION feed DISABLE; ALTER SUBSCRIPTION feed SET (slot_name = NONE)")
+        admin.execute("DROP SUBSCRIPTION feed")
+
+
 @pytest.mark.parametrize("has_triggers", [False, True])
 def test_the_fence_waits_for_a_writer_in_flight_or_names_it(db, has_triggers):
     db.publish("CREATE TABLE a (n int); CREATE TABLE b (n int)")
@@ -710,3 +747,80 @@ def test_a_long_reader_delays_the_removal_but_not_the_applications_writes(db):
         reader.execute("COMMIT")
         publication.remove_all(conn, db.name)
     assert db.rows(LEFTOVERS) == []
+
+
+# The code of a table's owner
+
+# `traced` is in every place from which PostgreSQL calls a function. It logs who runs it.
+TRACED = """
+CREATE FUNCTION traced(int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+    RAISE LOG 'traced as %', current_user; RETURN $1; END $$;
+CREATE DOMAIN checked AS int CHECK (traced(VALUE) > 0);
+CREATE TABLE items (id serial PRIMARY KEY, n checked CHECK (traced(n) > 0), note text, is_new bool,
+    twice int GENERATED ALWAYS AS (2 * traced(id)) STORED);
+CREATE INDEX ON items ((id + traced(1))) WHERE id > traced(0);
+CREATE STATISTICS of_items ON (id + traced(2)) FROM items;
+INSERT INTO items VALUES (1, 1, 'a', true)"""
+
+
+@pytest.mark.parametrize("mover", ["mover", "postgres"])
+def test_the_code_of_a_table_runs_only_as_its_owner(server, db, mover):
+    db.publish(TRACED)
+    logged = len(server.log)
+    source = db.source_of(mover)
+    items = db.table("items")
+    with closing(source.connect()) as conn:
+        expected = schema_watch.fingerprints(conn)
+        assert obstacles.value_findings(conn, [items], lambda text: None) == ([], [])
+        assert "items" in [obj.name for obj in dump_schema(source)]
+        db.app.execute("ALTER TABLE items ALTER note SET STATISTICS 5")
+        db.app.execute("VACUUM FULL items")
+        schema_watch.check_schema(conn, expected)
+        fence.raise_fence(conn, db.name, TIMEOUT_S)
+        assert catalog.read_sequences(conn) == [SequenceValue("public", "items_id_seq", 1, False)]
+        with conn.transaction():
+            stage = Stage(conn, db.name)
+            stage.add([(items, Sign.GAINED, "(2,5,,f,4)")])
+            stage.lose_all(items)
+            stage.apply()
+        with snapshots.open_snapshot(source) as snapshot:
+            assert list(snapshots.copy_rows(snapshot, items)) == [["2", "5", None, "f"]]
+            whole = replace(items, columns=(*items.columns, "twice"))
+            assert list(snapshots.copy_rows(snapshot, whole)) == [["2", "5", None, "f", "4"]]
+        publication.remove_all(conn, db.name)
+    db.app.execute("DO $$ BEGIN RAISE LOG 'the end'; END $$")
+    eventually(lambda: any("LOG:  the end" in line for line in server.log[logged:]))
+    assert {line.split()[-1] for line in server.log[logged:] if "LOG:  traced as" in line} == {"shop"}
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "RESET ROLE",
+        "SET SESSION AUTHORIZATION postgres",
+        "DECLARE later CURSOR WITH HOLD FOR SELECT 1",
+        "CREATE TEMPORARY TABLE later AS SELECT 1",
+        "TABLE pg_temp.txstore_all_images",
+        "UPDATE pg_temp.txstore_images SET table_oid = 'secrets'::regclass",
+    ],
+)
+def test_that_code_cannot_reach_the_mover_or_the_rows_of_other_owners(db, statement):
+    db.connect("postgres").execute("CREATE TABLE secrets (note text)")
+    db.app.execute(
+        """CREATE FUNCTION run(statement text) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+            EXECUTE statement; RETURN NOT EXISTS (SELECT FROM pg_temp.txstore_images WHERE image = '(secret)'); END $$;
+        CREATE TABLE a (statement text CHECK (run(statement)))"""
+    )
+    with closing(db.source_of("postgres").connect()) as conn:
+        fence.raise_fence(conn, db.name, TIMEOUT_S)
+
+        def write(statement: str) -> None:
+            with conn.transaction():
+                stage = Stage(conn, db.name)
+                stage.add([(db.table("secrets"), Sign.GAINED, "(secret)"), (db.table("a"), Sign.GAINED, statement)])
+                stage.apply()
+
+        write("(SET search_path = public)")
+        assert conn.execute("SHOW search_path").fetchone() == ("pg_catalog, pg_temp",)
+        with pytest.raises((psycopg.errors.InsufficientPrivilege, psycopg.errors.WithCheckOptionViolation)):
+            write(f"({statement})")

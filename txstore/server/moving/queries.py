@@ -127,6 +127,9 @@ class QueryTrial:
     def _is_stores_fault(self, query: str, error: StoreError) -> bool:
         if _LOST_CONSTANT.search(query.lower()) or (self._has_missing and error.info.sqlstate in _UNDEFINED):
             return False
+        # PostgreSQL reads a constant array of a domain at once, and would run the domain's CHECK as the mover.
+        if any(token.text.endswith(("'", "$")) for token in lexer.scan(query)):
+            return False
         path = SQL(", ").join(Identifier(schema) for schema in self._context.search_path)
         with source_errors(), self._conn.transaction(force_rollback=True):
             self._conn.execute(SQL("SET LOCAL search_path = {}").format(path))

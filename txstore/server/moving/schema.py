@@ -24,8 +24,8 @@ from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.roles import RolePlan, accepted_settings, parse_settings, read_roles
 from txstore.server.moving.source.address import Connection, Source, source_errors
-from txstore.server.moving.source.catalog import NAME_PREFIX
 from txstore.server.moving.source.dump import DumpedObject, dump_schema
+from txstore.server.moving.source.names import NAME_PREFIX
 
 BATCH_STATEMENTS = 100
 

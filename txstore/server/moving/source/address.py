@@ -1,12 +1,14 @@
-"""Connects to the source, and keeps its password out of all that is shown, stored or passed on a command line."""
+"""Connects to the source, and keeps its secrets out of all that is shown, stored or passed on a command line."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
+from tempfile import TemporaryFile
 from typing import Any
 
 import psycopg
@@ -68,6 +70,7 @@ _REFUSALS = (
     "not permitted to log in",
     "must be superuser or replication role",
 )
+_NO_PASSPHRASE = "none"  # without any, OpenSSL would wait for one at the terminal, for each connection
 # libpq ends a password at its first "@" or "/", and takes the rest for the host or the database, which are shown.
 _AMBIGUOUS_URL = re.compile(r"postgres(ql)?://.*[@/].*@", re.DOTALL)
 
@@ -75,7 +78,8 @@ _AMBIGUOUS_URL = re.compile(r"postgres(ql)?://.*[@/].*@", re.DOTALL)
 class Source:
     """The address of the source, as a URL or as libpq's keywords. Raises MoveError if that is malformed.
 
-    `address` has no password, so it may be shown and stored. Without one, libpq uses PGPASSWORD or ~/.pgpass.
+    `address` has no secrets, so it may be shown and stored. Without a password, libpq uses PGPASSWORD or ~/.pgpass. It
+    has no such variable for `sslpassword`, so this class reads PGSSLPASSWORD.
     """
 
     def __init__(self, address: str) -> None:
@@ -92,14 +96,35 @@ class Source:
                 self._keywords[key] = os.path.abspath(path)
         public = {key: value for key, value in self._keywords.items() if key not in _SECRETS}
         self.address = make_conninfo("", **public)
+        self._set_key_passphrase()
+        _locate_system_authorities()
+
+    def _set_key_passphrase(self) -> None:
+        passphrase = self._keywords.get("sslpassword") or os.environ.get("PGSSLPASSWORD", "")
+        # pg_dump gets the passphrase from a service file, and a connection has only one service.
+        if "service" in self._keywords or "PGSERVICE" in os.environ:
+            if passphrase:
+                raise MoveError("the source's address names a service: give sslpassword in the file of that service")
+        elif "\n" in passphrase or passphrase != passphrase.rstrip():
+            raise MoveError("pg_dump cannot take an sslpassword with a line break or a space at its end: change it")
+        else:
+            self._keywords["sslpassword"] = passphrase or _NO_PASSPHRASE
 
     def __repr__(self) -> str:
         return f"Source({self.address!r})"
 
-    def environment(self) -> dict[str, str]:
-        """Returns the environment in which a program such as pg_dump can connect to `address`."""
-        password = self._keywords.get("password")
-        return {**os.environ, "PGPASSWORD": password} if password else dict(os.environ)
+    @contextmanager
+    def environment(self) -> Iterator[dict[str, str]]:
+        """Yields the environment in which a program such as pg_dump can connect to `address`."""
+        variables = dict(os.environ)
+        if password := self._keywords.get("password"):
+            variables["PGPASSWORD"] = password
+        with TemporaryFile("w", encoding="utf-8") as services:  # it has no name, so a kill leaves nothing behind
+            if passphrase := self._keywords.get("sslpassword"):
+                services.write(f"[source]\nsslpassword={passphrase}\n")
+                services.flush()
+                variables |= {"PGSERVICEFILE": f"/proc/{os.getpid()}/fd/{services.fileno()}", "PGSERVICE": "source"}
+            yield variables
 
     def connect(self, is_replication: bool = False) -> Connection:
         """Returns a connection in autocommit mode. Raises SourceUnavailable, or MoveError if the log-in is refused."""
@@ -113,6 +138,9 @@ class Source:
             reason = " ".join(str(error).split())
             if "no password supplied" in reason:
                 raise PasswordMissing("the source asks for a password: give it in PGPASSWORD or ~/.pgpass") from None
+            if "could not load private key file" in reason:
+                advice = "give its passphrase in PGSSLPASSWORD"
+                raise PasswordMissing(f"the key for the source cannot be read ({reason}): {advice}") from None
             if "certificate" in reason.split():  # as a word, because a host's or a database's name may contain it
                 advice = "correct the address or the certificates, which each host needs at the same path"
                 raise MoveError(f"there is no secure connection to the source ({reason}): {advice}") from None
@@ -128,6 +156,16 @@ class Source:
             connection.close()
             raise move_error(error) from error
         return connection
+
+
+def _locate_system_authorities() -> None:
+    """Makes `sslrootcert=system` mean the authorities that Python trusts. psycopg and pg_dump each bring their own
+    OpenSSL, which would look for them in a directory of its build.
+    """
+    paths = ssl.get_default_verify_paths()
+    for variable, path in ((paths.openssl_cafile_env, paths.cafile), (paths.openssl_capath_env, paths.capath)):
+        if path:
+            os.environ[variable] = path
 
 
 def move_error(error: psycopg.Error) -> MoveError:

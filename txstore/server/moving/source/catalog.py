@@ -10,9 +10,9 @@ from psycopg.sql import Identifier
 from txstore.server.moving.changes import SequenceValue, Table
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Connection, source_errors
+from txstore.server.moving.source.names import NAME_PATTERN
+from txstore.server.moving.source.owners import run_as_owner
 
-NAME_PREFIX = "txstore_move_"
-NAME_PATTERN = f"^{NAME_PREFIX}{'[0-9a-f]' * 8}$"  # matches the names of the objects that any move makes at the source
 USER_SCHEMAS = f"""SELECT oid, nspname, nspowner, nspacl FROM pg_namespace
     WHERE nspname !~ '^pg_' AND nspname <> 'information_schema' AND nspname !~ '{NAME_PATTERN}'"""
 # CREATE EXTENSION makes the members of an extension, so a move leaves them out.
@@ -48,7 +48,12 @@ _DATABASE_ID = """SELECT system_identifier || '/' || oid FROM pg_control_system(
 _SIZES = f"""SELECT oid, greatest(reltuples::bigint, pg_stat_get_live_tuples(oid)),
                     coalesce(pg_table_size(oid), 0), coalesce(pg_indexes_size(oid), 0)
              FROM ({USER_RELATIONS}) relation WHERE relkind = 'r'"""
-_SEQUENCES = f"SELECT nspname, relname FROM ({USER_RELATIONS}) relation WHERE relkind = 'S' ORDER BY 1, 2"
+# This has a row for each owner: one of its sequences, and a query for the states of all. pg_sequences would hide the
+# value of a sequence that was restarted and not yet called.
+_SEQUENCE_QUERIES = f"""
+SELECT min(oid), string_agg(format('SELECT %L, %L, last_value, is_called FROM %s', nspname, relname, sql_name),
+                            ' UNION ALL ')
+FROM ({USER_RELATIONS}) relation WHERE relkind = 'S' GROUP BY relowner"""
 _SET_SEQUENCES = """SELECT setval(name::regclass, last_value, is_called)
     FROM unnest(%s::text[], %s::bigint[], %s::boolean[]) AS wanted (name, last_value, is_called)"""
 # A view reads all that the views below it read, and those too. So it comes after them if the count gives the order.
@@ -110,13 +115,10 @@ def table_sizes(conn: Connection) -> dict[int, TableSize]:
 @source_errors()
 def read_sequences(conn: Connection) -> list[SequenceValue]:
     """Returns the present state of all sequences. A sequence ignores snapshots."""
-    names = conn.execute(_SEQUENCES).fetchall()
-    if not names:
-        return []
-    # pg_sequences would hide the value of a sequence that was restarted and not yet called.
-    queries = (f"SELECT last_value, is_called FROM {Identifier(*name).as_string()}" for name in names)
-    states = [result.fetchall()[0] for result in conn.execute("; ".join(queries)).results()]
-    return [SequenceValue(*name, *state) for name, state in zip(names, states, strict=True)]
+    queries = conn.execute(_SEQUENCE_QUERIES).fetchall()
+    # The owner could put a view in the place of a sequence.
+    states = [state for oid, query in queries for state in run_as_owner(conn, oid, query=query)]
+    return [SequenceValue(*state) for state in sorted(states)]
 
 
 @source_errors()

@@ -22,7 +22,7 @@ from nodes.postgres.server.installation import installation
 from txstore.protocol.lexer import split_statements
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Source
-from txstore.server.moving.source.catalog import NAME_PATTERN
+from txstore.server.moving.source.names import NAME_PATTERN
 
 LOCK_WAIT_MS = 60_000
 
@@ -81,11 +81,12 @@ def dump_schema(source: Source, snapshot_name: str = "") -> list[DumpedObject]:
 
 
 def _run(program: str, arguments: list[str], source: Source, stdin: bytes) -> bytes:
-    # The messages must be in English, to tell which of them are transient.
-    environment = {"PGCONNECT_TIMEOUT": "10", **source.environment(), "LC_ALL": "C"}
     try:
-        command = [str(installation() / program), *arguments]
-        result = subprocess.run(command, input=stdin, capture_output=True, env=environment)
+        with source.environment() as variables:
+            # The messages must be in English, to tell which of them are transient.
+            environment = {"PGCONNECT_TIMEOUT": "10", **variables, "LC_ALL": "C"}
+            command = [str(installation() / program), *arguments]
+            result = subprocess.run(command, input=stdin, capture_output=True, env=environment)
     except OSError as error:
         raise MoveError(f"{program} cannot be run on this host: {error}") from None
     if result.returncode == 0:

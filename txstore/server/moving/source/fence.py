@@ -5,11 +5,13 @@ the view says "lifted", which stops nobody. One statement then replaces the view
 holds a lock on the view, so that statement waits for exactly those, and new writers queue behind it. Locking the tables
 instead would deadlock again and again with an application that writes to them in different orders.
 
-*Invariant*: once `raise_fence` has returned, only a transaction that has set `txstore.mover` commits a write. Triggers
-and the definitions of views ignore snapshots, so this also holds for transactions that began earlier.
+*Invariant*: once `raise_fence` has returned, a write commits only if its session has logged in as the mover's role or
+a member of it, and has set `txstore.mover`. Triggers and the definitions of views ignore snapshots, so this also holds
+for transactions that began earlier.
 
 The fence does not stop `nextval`. It stops DDL only if the mover is a superuser, because that needs an event trigger.
-A subscription fires no statement's trigger, so the fence is not raised while the database has an enabled one.
+A subscription fires no statement's trigger, so each table also gets a trigger for rows, which fires only for replicas.
+An enabled subscription would then fail for ever, so the fence is not raised while the database has one.
 """
 
 from __future__ import annotations
@@ -32,11 +34,13 @@ _FUNCTION = """
 CREATE OR REPLACE FUNCTION {name}.{function}() RETURNS {kind}
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF current_setting('txstore.mover', true) IS DISTINCT FROM '{name}' THEN
+    IF current_setting('txstore.mover', true) IS DISTINCT FROM '{name}'
+            OR NOT pg_has_role(session_user, current_user, 'MEMBER') THEN
         {body}
     END IF;
-    RETURN {result};
+    {ending}
 END $$"""
+_KEEP_ROW = "IF TG_OP = 'DELETE' THEN RETURN OLD; END IF; RETURN NEW;"
 _REFUSE = """IF (SELECT is_raised FROM {name}.fence) THEN
             RAISE read_only_sql_transaction USING
                 MESSAGE = 'this database has moved to txstore, so it is read-only here',
@@ -53,15 +57,22 @@ _REFUSE_DDL = """IF TG_EVENT = 'sql_drop' THEN
 _EVENT_TRIGGER = """DROP EVENT TRIGGER IF EXISTS {name}_{event};
     CREATE EVENT TRIGGER {name}_{event} ON {event} EXECUTE FUNCTION {name}.refuse_ddl();
     ALTER EVENT TRIGGER {name}_{event} ENABLE ALWAYS"""
+# A statement fires only the triggers of the table that it names, so partitioned tables need their own. An ordinary
+# trigger would not fire under session_replication_role = replica.
 _ADD_TRIGGER = """CREATE TRIGGER {name} BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
-    FOR EACH STATEMENT EXECUTE FUNCTION {name}.refuse_write()"""
-# An ordinary trigger would not fire under session_replication_role = replica.
-_ENABLE_TRIGGER = "ALTER TABLE ONLY {table} ENABLE ALWAYS TRIGGER {name}"
-# A statement fires only the triggers of the table that it names, so partitioned tables need their own.
-_OPEN_TABLES = f"""SELECT sql_name, tgname IS NOT NULL FROM ({USER_RELATIONS}) relation
-    LEFT JOIN pg_trigger ON tgrelid = relation.oid AND tgname = '{{name}}'
-    WHERE relkind IN ('r', 'p') AND tgenabled IS DISTINCT FROM 'A' ORDER BY 1"""
-_FENCED_TABLES = "SELECT tgrelid::regclass::text FROM pg_trigger WHERE tgname = %s ORDER BY 1"
+    FOR EACH STATEMENT EXECUTE FUNCTION {name}.refuse_write();
+    ALTER TABLE ONLY {table} ENABLE ALWAYS TRIGGER {name}"""
+_ADD_ROW_TRIGGER = """CREATE TRIGGER {name}_rows BEFORE INSERT OR UPDATE OR DELETE ON {table}
+    FOR EACH ROW EXECUTE FUNCTION {name}.refuse_write();
+    ALTER TABLE ONLY {table} ENABLE REPLICA TRIGGER {name}_rows"""
+_DROP_TRIGGERS = "DROP TRIGGER IF EXISTS {name} ON {table}; DROP TRIGGER IF EXISTS {name}_rows ON {table}"
+# This returns the tables that lack one of their triggers, whether each has rows of its own, and whether it has any.
+_OPEN_TABLES = f"""SELECT sql_name, relkind = 'r', count(tgname) > 0 FROM ({USER_RELATIONS}) relation
+    LEFT JOIN pg_trigger ON tgrelid = relation.oid AND tgname IN ('{{name}}', '{{name}}_rows')
+    WHERE relkind IN ('r', 'p') GROUP BY sql_name, relkind
+    HAVING string_agg(tgenabled::text, '' ORDER BY tgname) IS DISTINCT FROM CASE relkind WHEN 'r' THEN 'AR' ELSE 'A' END
+    ORDER BY 1"""
+_FENCED_TABLES = "SELECT DISTINCT tgrelid::regclass::text FROM pg_trigger WHERE tgname = ANY(%s) ORDER BY 1"
 _ENABLED_SUBSCRIPTIONS = """
 SELECT quote_ident(subname) FROM pg_subscription JOIN pg_database ON pg_database.oid = subdbid
 WHERE subenabled AND datname = current_database() ORDER BY 1"""
@@ -74,8 +85,9 @@ def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
     with _giving_up():
         if not _has_view(conn, name):
             change_schema(conn, name, [], _helper_objects(conn, name), timeout_s)
-        for table, has_trigger in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
-            steps = [_ENABLE_TRIGGER] if has_trigger else [_ADD_TRIGGER, _ENABLE_TRIGGER]
+        for table, has_rows, has_triggers in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
+            steps = [_DROP_TRIGGERS] if has_triggers else []
+            steps += [_ADD_TRIGGER, _ADD_ROW_TRIGGER] if has_rows else [_ADD_TRIGGER]
             sql = "; ".join(steps).format(name=name, table=table)
             change_schema(conn, name, [table], sql, timeout_s, _LONGEST_WAIT_S)
 
@@ -107,8 +119,8 @@ def is_raised(conn: Connection, name: str) -> bool:
 @source_errors()
 def drop_triggers(conn: Connection, name: str, timeout_s: float) -> None:
     """Drops the tables' triggers one by one, since each needs an exclusive lock. Raises Blocked."""
-    for (table,) in conn.execute(_FENCED_TABLES, [name]).fetchall():
-        change_schema(conn, name, [table], f"DROP TRIGGER {name} ON {table}", timeout_s)
+    for (table,) in conn.execute(_FENCED_TABLES, [[name, f"{name}_rows"]]).fetchall():
+        change_schema(conn, name, [table], _DROP_TRIGGERS.format(name=name, table=table), timeout_s)
 
 
 @contextmanager
@@ -122,8 +134,8 @@ def _giving_up() -> Iterator[None]:
 def _refuse_subscriptions(conn: Connection) -> None:
     if subscriptions := [subscription for (subscription,) in conn.execute(_ENABLED_SUBSCRIPTIONS)]:
         raise FenceBlocked(
-            "the writes at the source were not stopped, because these subscriptions would go on writing rows that the "
-            f"store never gets: {', '.join(subscriptions)}. Run ALTER SUBSCRIPTION … DISABLE there, and try again"
+            "the writes at the source were not stopped, because these subscriptions bring rows that the store would "
+            f"never get: {', '.join(subscriptions)}. Run ALTER SUBSCRIPTION … DISABLE there, and try again"
         )
 
 
@@ -142,10 +154,10 @@ def _helper_objects(conn: Connection, name: str) -> str:
     steps = [
         f"CREATE SCHEMA IF NOT EXISTS {name}",
         _VIEW.format(name=name, is_raised=False),
-        _FUNCTION.format(name=name, function="refuse_write", kind="trigger", body=refuse, result="NULL"),
+        _FUNCTION.format(name=name, function="refuse_write", kind="trigger", body=refuse, ending=_KEEP_ROW),
     ]
     if conn.info.parameter_status("is_superuser") == "on":
         body = _REFUSE_DDL.format(name=name, refuse=refuse)
-        steps.append(_FUNCTION.format(name=name, function="refuse_ddl", kind="event_trigger", body=body, result=""))
+        steps.append(_FUNCTION.format(name=name, function="refuse_ddl", kind="event_trigger", body=body, ending=""))
         steps.extend(_EVENT_TRIGGER.format(name=name, event=event) for event in ("ddl_command_end", "sql_drop"))
     return "; ".join(steps)

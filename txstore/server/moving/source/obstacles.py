@@ -16,7 +16,9 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.server.moving.changes import Table
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.catalog import NAME_PATTERN, USER_RELATIONS, USER_SCHEMAS
+from txstore.server.moving.source.catalog import USER_RELATIONS, USER_SCHEMAS
+from txstore.server.moving.source.names import NAME_PATTERN
+from txstore.server.moving.source.owners import run_as_owner
 
 OLDEST_VERSION = 13
 NEWEST_VERSION = 18  # pg_dump reads no server that is newer than itself
@@ -94,19 +96,33 @@ _OBSTACLES = [
         "Run GRANT {names} TO {role}, or connect as a superuser.",
     ),
     _Rule(
-        """SELECT DISTINCT relnamespace::regnamespace FROM relations
-        WHERE pg_has_role(relowner, 'USAGE') AND NOT has_schema_privilege(relnamespace, 'USAGE')""",
-        "The role {role} may not use these schemas: {names}.",
-        "Run GRANT USAGE ON SCHEMA {names} TO {role}.",
+        """SELECT DISTINCT relowner::regrole FROM relations
+        WHERE relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE') AND NOT pg_has_role(relowner,
+            CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)""",
+        "The move reads and writes each table as its owner, and the role {role} may not become: {names}.",
+        "Run GRANT {names} TO {role} WITH SET TRUE.",
+    ),
+    _Rule(
+        """SELECT role::regrole FROM (SELECT relowner FROM relations WHERE relkind IN ('r', 'S')
+            UNION SELECT oid FROM pg_roles WHERE rolname = current_user) AS needing (role)
+        WHERE NOT has_database_privilege(role, current_database(), 'TEMPORARY')""",
+        "The move needs a temporary table for itself and for each owner, and these roles may not have one: {names}.",
+        "Run GRANT TEMPORARY ON DATABASE … TO {names}.",
+    ),
+    _Rule(
+        """SELECT DISTINCT format('%s TO %s', relnamespace::regnamespace, relowner::regrole) FROM relations
+        WHERE relkind IN ('r', 'p', 'm', 'S') AND NOT has_schema_privilege(relowner, relnamespace, 'USAGE')""",
+        "The move reads and writes each table as its owner, and some owners may not use their table's schema.",
+        "Run GRANT USAGE ON SCHEMA for each of: {names}.",
     ),
     _Rule(
         """SELECT DISTINCT name
         FROM relations, unnest('{SELECT,INSERT,UPDATE,DELETE,TRUNCATE,TRIGGER}'::text[]) AS needed
-        WHERE CASE WHEN NOT pg_has_role(relowner, 'USAGE') THEN false
-            WHEN relkind = 'r' THEN NOT has_table_privilege(oid, needed)
-            WHEN relkind = 'S' AND needed IN ('SELECT', 'UPDATE') THEN NOT has_sequence_privilege(oid, needed) END""",
+        WHERE CASE WHEN relkind = 'r' THEN NOT has_table_privilege(relowner, oid, needed)
+            WHEN relkind = 'S' AND needed IN ('SELECT', 'UPDATE')
+                THEN NOT has_sequence_privilege(relowner, oid, needed) END""",
         "The owners have given up privileges that the copy or the way back needs, on: {names}.",
-        "Run GRANT ALL ON {names} TO {role}.",
+        "Run GRANT ALL ON each of them TO its owner.",
     ),
     _Rule(
         "SELECT name FROM relations WHERE relkind = 'r' AND relpersistence = 'u'",
@@ -346,7 +362,6 @@ def _count_unfit_rows(conn: Connection, table: Table) -> tuple[int, int, int] | 
         elif type_name in _SIZED_TYPES:
             sizes.append(SQL("coalesce(octet_length({}), 0)").format(column))
         elif is_variable:
-            # A cast to text could be a function of the type's owner, which would run with the mover's rights.
             size = SQL("CASE WHEN pg_column_size({0}) > {1} THEN octet_length(concat({0})) ELSE 0 END")
             sizes.append(size.format(column, SMALL_VALUE_BYTES))
     if len(sizes) == len(far_times) == len(object_names) == 1:
@@ -359,9 +374,10 @@ def _count_unfit_rows(conn: Connection, table: Table) -> tuple[int, int, int] | 
     counts = SQL(", ").join(SQL("count(*) FILTER (WHERE {})").format(condition) for condition in conditions)
     query = SQL("SELECT /* txstore move */ {} FROM ONLY {}").format(counts, Identifier(table.schema, table.name))
     try:
-        with conn.transaction():
-            conn.execute(SQL("SET LOCAL statement_timeout = {}").format(SCAN_TIMEOUT_MS))
-            ((large_rows, far_rows, naming_rows),) = conn.execute(query)
-    except psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled:
+        with conn.transaction(force_rollback=True):
+            conn.execute(SQL("SET TRANSACTION READ WRITE; SET LOCAL statement_timeout = {}").format(SCAN_TIMEOUT_MS))
+            ((large_rows, far_rows, naming_rows),) = run_as_owner(conn, table.oid, query=query.as_string(conn))
+    # A standby has no transactions that may write.
+    except psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled, psycopg.errors.FeatureNotSupported:
         return None
     return large_rows, far_rows, naming_rows

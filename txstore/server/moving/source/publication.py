@@ -12,8 +12,10 @@ from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.source import fence
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.catalog import NAME_PREFIX, USER_RELATIONS, list_tables, tables_without_identity
+from txstore.server.moving.source.catalog import USER_RELATIONS, list_tables, tables_without_identity
 from txstore.server.moving.source.locks import change_schema
+from txstore.server.moving.source.names import NAME_PREFIX
+from txstore.server.moving.source.owners import owner_sql
 from txstore.server.moving.source.slots import drop_slot
 
 LOCK_TIMEOUT_S = 60.0
@@ -29,7 +31,7 @@ _SET_FULL_IDENTITY = """INSERT INTO {name}.replica_identities
     ALTER TABLE ONLY {table} REPLICA IDENTITY FULL"""
 # A table keeps FULL if another publication has it, because that may depend on it by now.
 _OLD_IDENTITIES = """
-SELECT class.oid::regclass::text,
+SELECT class.oid, class.oid::regclass::text,
        CASE WHEN kind = 'd' THEN 'DEFAULT'
             WHEN EXISTS (SELECT FROM pg_index JOIN pg_class ON oid = indexrelid
                          WHERE indrelid = relation AND relname = index) THEN 'USING INDEX ' || quote_ident(index)
@@ -109,8 +111,11 @@ def remove_all(conn: Connection, name: str, keeps_fence: bool = False, timeout_s
     change_schema(conn, name, [], f"DROP PUBLICATION IF EXISTS {name}", timeout_s)
     helper_tables = [table for (table,) in conn.execute(_HELPER_TABLES, [name])]
     if f"{name}.replica_identities" in helper_tables:
-        for table, identity in conn.execute(_OLD_IDENTITIES.format(name=name)).fetchall():
-            change_schema(conn, name, [table], f"ALTER TABLE ONLY {table} REPLICA IDENTITY {identity}", timeout_s)
+        for oid, table, identity in conn.execute(_OLD_IDENTITIES.format(name=name)).fetchall():
+            sql = f"ALTER TABLE ONLY {table} REPLICA IDENTITY {identity}"
+            if identity.startswith("USING INDEX"):  # PostgreSQL computes the constants of whichever index has that name
+                sql = owner_sql(conn, oid, sql).as_string(conn)
+            change_schema(conn, name, [table], sql, timeout_s)
     for table in helper_tables:
         change_schema(conn, name, [table], f"DROP TABLE {table}", timeout_s)
     if not keeps_fence:

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from txstore.server.moving.errors import SchemaChanged
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.catalog import NAME_PATTERN, USER_SCHEMAS
+from txstore.server.moving.source.catalog import USER_SCHEMAS
+from txstore.server.moving.source.names import NAME_PATTERN
+from txstore.server.moving.source.owners import run_as_owner
 
 _NAMED_OBJECTS = 10
 _RELATIONS = f"""schemas AS ({USER_SCHEMAS}),
@@ -65,7 +67,10 @@ definitions (description, definition) AS (
     SELECT 'trigger ' || tgname || ' of ' || name,
            (tgfoid, tgtype, tgenabled, tgdeferrable, tginitdeferred, tgattr, tgargs, tgqual, tgoldtable,
             tgnewtable)::text
-    FROM pg_trigger JOIN relations ON relations.oid = tgrelid WHERE NOT tgisinternal AND tgname !~ '{NAME_PATTERN}'
+    FROM pg_trigger JOIN relations ON relations.oid = tgrelid
+    WHERE NOT tgisinternal AND tgfoid NOT IN (
+        SELECT pg_proc.oid FROM pg_proc JOIN pg_namespace ON pg_namespace.oid = pronamespace
+        WHERE nspname ~ '{NAME_PATTERN}')
   UNION ALL
     SELECT CASE rulename WHEN '_RETURN' THEN 'view ' ELSE 'rule ' || rulename || ' of ' END || name,
            concat_ws(' ', ev_type, ev_enabled, is_instead, ev_qual, ev_action)
@@ -161,6 +166,7 @@ def _difference(conn: Connection, description: str, expected: dict[str, str], ac
     oid, actual_file, actual_columns = actual[description].split()
     if expected_file == actual_file or expected_columns == actual_columns:
         return ""
-    [(table,)] = conn.execute("SELECT %s::oid::regclass::text", [oid]).fetchall()
-    [(has_kept_its_rows,)] = conn.execute(_HAS_KEPT_ITS_ROWS.format(table=table, xid=expected[_TAKEN_AT])).fetchall()
+    [(table,)] = conn.execute("SELECT identity FROM pg_identify_object('pg_class'::regclass, %s, 0)", [oid]).fetchall()
+    query = _HAS_KEPT_ITS_ROWS.format(table=table, xid=expected[_TAKEN_AT])
+    [(has_kept_its_rows,)] = run_as_owner(conn, int(oid), query=query)
     return "" if has_kept_its_rows else f"rewritten: {description}"

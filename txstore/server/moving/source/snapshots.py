@@ -16,10 +16,14 @@ from psycopg.sql import SQL, Identifier, Literal
 from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import SchemaChanged, SourceUnavailable
 from txstore.server.moving.source.address import Connection, Source, source_errors
+from txstore.server.moving.source.owners import run_as_owner
+
+FETCHED_ROWS = 200
 
 # The query reads pg_class from the snapshot, while the function and the cast see the present.
 _REPLACED = """SELECT name FROM unnest(%s::oid[], %s::text[]) AS wanted (oid, name) LEFT JOIN pg_class USING (oid)
     WHERE relfilenode IS DISTINCT FROM pg_relation_filenode(name::regclass)"""
+_HAS_GENERATED = "SELECT FROM pg_attribute WHERE attrelid = %s AND attname = ANY(%s) AND attgenerated <> ''"
 
 
 class SnapshotOutdated(SourceUnavailable):
@@ -31,7 +35,7 @@ def open_snapshot(source: Source, exported_name: str = "") -> Iterator[Connectio
     """Yields a new connection that reads from the exported snapshot, or else from one that is taken now."""
     with closing(source.connect()) as snapshot:
         with source_errors():
-            snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+            snapshot.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
             if exported_name:
                 snapshot.execute(SQL("SET TRANSACTION SNAPSHOT {}").format(Literal(exported_name)))
             else:
@@ -55,16 +59,26 @@ def lock_tables(snapshot: Connection, tables: Sequence[Table]) -> None:
 
 def copy_rows(snapshot: Connection, table: Table) -> Generator[list[str | None]]:
     """Yields the values of `table.columns` for each row. Raises SnapshotOutdated before the first row, if at all."""
-    columns = SQL(", ").join(map(Identifier, table.columns)).as_string()
     # The rollback to the savepoint releases the lock, so the application's TRUNCATE waits only for this table's copy.
     with source_errors(), _missing_objects(), snapshot.transaction(force_rollback=True):
         lock_tables(snapshot, [table])
-        with snapshot.cursor().copy(f"COPY (SELECT {columns} FROM ONLY {table.sql_name}) TO STDOUT") as copy:
-            if table.columns:
+        if table.columns and not snapshot.execute(_HAS_GENERATED, [table.oid, list(table.columns)]).rowcount:
+            columns = SQL(", ").join(map(Identifier, table.columns)).as_string()
+            with snapshot.cursor().copy(f"COPY {table.sql_name} ({columns}) TO STDOUT") as copy:
                 copy.set_types(["text"] * len(table.columns))
                 yield from map(list, copy.rows())
-            else:
-                yield from ([] for _ in copy)
+        else:
+            yield from _selected_rows(snapshot, table)
+
+
+def _selected_rows(snapshot: Connection, table: Table) -> Iterator[list[str | None]]:
+    """Reads what the COPY of a table cannot: generated columns, or no column at all. A query needs the owner."""
+    text = SQL("CASE num_nulls({0}) WHEN 0 THEN concat({0}) END")
+    texts = SQL(", ").join(text.format(Identifier(column)) for column in table.columns).as_string()
+    query = f"SELECT ARRAY[{texts}]::text[] FROM ONLY {table.sql_name}"
+    run_as_owner(snapshot, table.oid, f"DECLARE txstore_rows NO SCROLL CURSOR FOR {query}")
+    while rows := run_as_owner(snapshot, table.oid, query=f"FETCH {FETCHED_ROWS} FROM txstore_rows"):
+        yield from (values for (values,) in rows)
 
 
 @contextmanager

@@ -4,7 +4,8 @@ An *image* is the text of a whole row, such as `(1,"Ada")`. A change *loses* the
 new one. The sum of the gains and losses of each image is the net effect of any number of commits, in whatever order
 they are read. All lost rows are deleted before the gained ones are inserted, so rows can swap their unique values.
 
-*Invariant*: no trigger of a user and no action of a foreign key runs, because the store has run them already.
+*Invariant*: no trigger of a user and no action of a foreign key runs, because the store has run them already. All other
+code of a table runs as its owner (owners.py), who sees only the images of its own tables.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
+from typing import Any
 
 import psycopg
 from psycopg.sql import SQL, Composable, Identifier, Literal
@@ -21,19 +23,25 @@ from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import Diverged, SchemaChanged
 from txstore.server.moving.source.address import Connection
 from txstore.server.moving.source.locks import fence_pass
+from txstore.server.moving.source.owners import run_as_owner
 
-# The functions of CHECKs, indexes and generated columns may rely on the database's usual search path. Users may be able
-# to create objects there, so the statements below use only qualified functions, and operators that match exactly.
 _BEGIN = """
 SET LOCAL session_replication_role = replica;
 SET LOCAL jit = off;
-SET LOCAL work_mem = '32MB';
+SET LOCAL work_mem = '32MB'"""
+_HAS_IMAGES = "SELECT to_regclass('pg_temp.txstore_images') IS NOT NULL"
+_CREATE_IMAGES = """
+CREATE TEMPORARY TABLE txstore_all_images (table_oid oid, sign int, image text COLLATE "C") ON COMMIT DELETE ROWS;
+CREATE INDEX ON pg_temp.txstore_all_images (table_oid);
+CREATE TEMPORARY VIEW txstore_images WITH (security_barrier) AS SELECT * FROM pg_temp.txstore_all_images
+    WHERE table_oid IN (SELECT oid FROM pg_class WHERE pg_has_role(relowner, 'USAGE')) WITH CHECK OPTION;
+GRANT SELECT, INSERT, UPDATE ON pg_temp.txstore_images TO PUBLIC"""
+# The functions of CHECKs, indexes and generated columns may rely on the database's usual search path. Users may be able
+# to create objects there, so the statements below use only qualified functions, and operators that match exactly.
+_USUAL_PATH = """
 SELECT set_config('search_path', concat_ws(', ', 'pg_catalog', nullif(reset_val, ''), 'pg_temp'), true)
-    FROM pg_settings WHERE name = 'search_path';
-CREATE TEMPORARY TABLE IF NOT EXISTS txstore_images (table_oid oid, sign int, image text COLLATE "C")
-    ON COMMIT DELETE ROWS;
-CREATE INDEX IF NOT EXISTS txstore_images_by_table ON pg_temp.txstore_images (table_oid)"""
-_COPY = "COPY pg_temp.txstore_images FROM STDIN"
+    FROM pg_settings WHERE name = 'search_path'"""
+_COPY = "COPY pg_temp.txstore_all_images FROM STDIN"
 # The store writes some values differently than PostgreSQL, so its images are first given PostgreSQL's spelling.
 _LOSE_ALL = """
 UPDATE pg_temp.txstore_images SET image = image::{table}::text WHERE table_oid = {oid}::oid;
@@ -90,6 +98,8 @@ class Stage:
         self._name = name
         self._signs: dict[Table, set[Sign]] = {}
         conn.execute(f"{fence_pass(name)}; {_BEGIN}")
+        if conn.execute(_HAS_IMAGES).fetchone() == (False,):
+            conn.execute(_CREATE_IMAGES)
 
     @property
     def tables(self) -> list[Table]:
@@ -110,7 +120,7 @@ class Stage:
         """
         self._signs.setdefault(table, set()).add(Sign.LOST)
         with _refusals(str(table)):
-            self._conn.execute(SQL(_LOSE_ALL).format(table=_name_of(table), oid=table.oid))
+            self._run(table, SQL(_LOSE_ALL).format(table=_name_of(table), oid=table.oid))
 
     def apply(self) -> None:
         by_oid = {table.oid: table for table in self._signs}
@@ -127,6 +137,11 @@ class Stage:
         for oid, trigger, mode in triggers:
             self._alter_trigger(by_oid[oid], trigger, f"ENABLE {mode}")
 
+    def _run(self, table: Table, commands: Composable, query: Composable | None = None) -> list[tuple[Any, ...]]:
+        """Runs the commands and then the query as the table's owner, and returns the query's rows."""
+        script = f"{_USUAL_PATH}; {commands.as_string(self._conn)}"
+        return run_as_owner(self._conn, table.oid, script, query.as_string(self._conn) if query else "")
+
     def _alter_trigger(self, table: Table, trigger: str, action: str) -> None:
         statement = SQL("ALTER TABLE ONLY {} {} TRIGGER {}").format(_name_of(table), SQL(action), Identifier(trigger))
         self._conn.execute(statement)
@@ -138,10 +153,9 @@ class Stage:
             columns = SQL(", ").join(Identifier("present", column) for column in table.columns)
             which = SQL(_BY_VALUES).format(table=_name_of(table), fields=_fields(table), columns=columns)
         # The planner has no statistics of the images. Without a key, a nested loop would read the table for each one.
-        self._conn.execute("SET LOCAL enable_nestloop = on" if table.key else "SET LOCAL enable_nestloop = off")
+        setting = SQL("SET LOCAL enable_nestloop = {}").format(bool(table.key))
         statement = SQL(_DELETE).format(net=_net(table, Sign.LOST), table=_name_of(table), which=which)
-        ((lost, deleted),) = self._conn.execute(statement).fetchall()
-        self._conn.execute("SET LOCAL enable_nestloop = on")
+        ((lost, deleted),) = self._run(table, setting, statement)
         if deleted != lost:
             raise _diverged(f"the source lacks {lost - deleted} of the rows of {table} that the store has changed")
 
@@ -161,7 +175,7 @@ class Stage:
         names = SQL(", ").join(map(Identifier, table.columns))
         columns = SQL("({})").format(names) if table.columns else SQL("")
         net = _net(table, Sign.GAINED)
-        self._conn.execute(SQL(_INSERT).format(net=net, table=_name_of(table), columns=columns, fields=_fields(table)))
+        self._run(table, SQL(_INSERT).format(net=net, table=_name_of(table), columns=columns, fields=_fields(table)))
 
 
 def _name_of(table: Table) -> Identifier:

@@ -1,0 +1,109 @@
+"""Runs statements at the source as the owner of a table, so that the owner's code never has the mover's rights.
+
+Any query of a table can run such code, because the planner computes the constants in its indexes. A write also runs its
+CHECKs, casts and generated columns. SET ROLE would not help, since the code could reset it. SECURITY DEFINER would let
+it leave a setting, a cursor or a deferred trigger behind for the mover. PostgreSQL prevents all that in a
+*security-restricted operation*, which is how ANALYZE computes the condition of a partial index as its table's owner.
+
+So each owner gets a *runner*: a temporary table with one row, and an index whose condition runs the statements. These
+go in through settings, and their rows come back as notices.
+
+*Invariant*: the mover itself uses the tables of users only in ways that plan no query, such as LOCK and COPY.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from psycopg.errors import Diagnostic
+from psycopg.sql import SQL, Composable, Identifier
+
+from txstore.server.moving.errors import MoveError, SourceUnavailable
+from txstore.server.moving.source.address import Connection
+from txstore.server.moving.source.names import NAME_PATTERN
+
+# These are the sqlstates of the notices.
+_ROW = "TXM01"
+_DONE = "TXM02"
+
+_FIND_RUNNER = """
+SELECT pg_get_userbyid(relowner), 'txstore_runner_' || relowner, EXISTS (
+    SELECT FROM pg_class AS runner WHERE relnamespace = pg_my_temp_schema()
+        AND (relname, relowner) = ('txstore_runner_' || target.relowner, target.relowner))
+FROM pg_class AS target WHERE oid = %s"""
+# The first statement passes the fence, which would refuse the GRANT. An index needs a function that claims to be
+# IMMUTABLE, and only one that does not may write.
+_CREATE_RUNNER = f"""
+SELECT set_config('txstore.mover', nspname, true) FROM pg_namespace
+    WHERE nspname ~ '{NAME_PATTERN}' AND pg_has_role(nspowner, 'MEMBER');
+SET LOCAL txstore.owner = '';
+CREATE OR REPLACE FUNCTION pg_temp.txstore_run() RETURNS bool LANGUAGE plpgsql
+SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    commands text := current_setting('txstore.commands', true);
+    query text := current_setting('txstore.query', true);
+    result record;
+BEGIN
+    IF current_user = current_setting('txstore.owner') THEN
+        IF commands <> '' THEN EXECUTE commands; END IF;
+        IF query <> '' THEN
+            FOR result IN EXECUTE query LOOP
+                RAISE INFO SQLSTATE '{_ROW}' USING MESSAGE = pg_catalog.row_to_json(result);
+            END LOOP;
+        END IF;
+        RAISE INFO SQLSTATE '{_DONE}';
+    END IF;
+    RETURN false;
+END $$;
+CREATE OR REPLACE FUNCTION pg_temp.txstore_condition(bool) RETURNS bool IMMUTABLE LANGUAGE plpgsql
+    AS 'BEGIN RETURN pg_temp.txstore_run(); END';
+GRANT EXECUTE ON FUNCTION pg_temp.txstore_run(), pg_temp.txstore_condition(bool) TO PUBLIC;
+CREATE TABLE {{runner}} AS SELECT true AS flag;
+CREATE INDEX ON {{runner}} (flag) WHERE pg_temp.txstore_condition(flag);
+ALTER TABLE {{runner}} ALTER flag SET STATISTICS 0, OWNER TO {{owner}}"""
+_RUN = """SET LOCAL txstore.owner = {owner}; SET LOCAL txstore.commands = {commands}; SET LOCAL txstore.query = {query};
+    ANALYZE {runner}"""
+
+
+def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = "") -> Composable:
+    """Returns the statements that run the `commands` and then the `query` as the owner of the relation with this oid.
+    Send them through `conn`, in one message.
+    """
+    found = conn.execute(_FIND_RUNNER, [relation]).fetchone()
+    if found is None:
+        raise SourceUnavailable("a table or a sequence was dropped at the source meanwhile")
+    owner, runner_name, has_runner = found
+    runner = Identifier("pg_temp", runner_name)
+    if not has_runner:
+        conn.execute(SQL(_CREATE_RUNNER).format(runner=runner, owner=Identifier(owner)))
+    return SQL(_RUN).format(owner=owner, commands=commands, query=query, runner=runner)
+
+
+def run_as_owner(conn: Connection, relation: int, commands: str = "", query: str = "") -> list[tuple[Any, ...]]:
+    """Runs the `commands` and then the `query` as the owner of the relation with this oid. Raises psycopg's errors.
+
+    Returns the query's rows, with their values as in JSON. Settings that the commands change end with the call.
+    """
+    rows: list[tuple[Any, ...]] = []
+    is_done = False
+
+    def on_notice(notice: Diagnostic) -> None:
+        nonlocal is_done
+        is_done |= notice.sqlstate == _DONE
+        if notice.sqlstate == _ROW:
+            rows.append(json.loads(notice.message_primary or "", object_pairs_hook=_values))
+
+    statements = owner_sql(conn, relation, commands, query)
+    conn.add_notice_handler(on_notice)
+    try:
+        conn.execute(statements)
+    finally:
+        conn.remove_notice_handler(on_notice)
+    if not is_done:  # ANALYZE only warns about a table that it may not analyse
+        raise MoveError("the source has not run a statement as a table's owner: make the move's role a member of it")
+    return rows
+
+
+def _values(fields: list[tuple[str, Any]]) -> tuple[Any, ...]:
+    return tuple(value for _, value in fields)
