@@ -72,7 +72,7 @@ def _shard_report(
 
 
 def _name(driver: Driver, table: int) -> str:
-    entry = driver.catalog.table_of(table)
+    entry = driver.catalog.table_of(abs(table))  # it may be a `definition_id`
     return entry.name if entry is not None else ""
 
 

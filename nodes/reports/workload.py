@@ -340,7 +340,7 @@ def _table_lock(participant: Participant, table_id: int, mode: Mode) -> TableLoc
 
 def _describe(participant: Participant, resource: Resource) -> str:
     """Describes a locked resource, which is (table id, encoded key), in words."""
-    table = participant.state.engine.table(resource[0])
+    table = participant.state.engine.table(abs(resource[0]))  # it may be a `definition_id`
     if len(resource[1]) > KEY_BYTES_SHOWN:
         return f"a long key of {describe_lock(table, [])}"
     return describe_lock(table, [] if table is None else key_values(table, resource[1]))

@@ -347,6 +347,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     change knows it. A table gets a new `id` when it is emptied or copied, and then `first_id` is its original id, and
     `origin` names its predecessor. A copy that converts nothing also has an `ancestry`. `gaps` lists unused columns in
     a shard's SQLite table, so only that shard's own definition has any (nodes/storage/sqlite/layout.py).
+    `defined_in` is the version since which only its privileges have changed, or 0 if its last change did more.
     """
 
     id: int
@@ -373,12 +374,17 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     gaps: tuple[int, ...] = ()
     privileges: Privileges = NO_GRANTS
     ancestry: Ancestry | None = None
+    defined_in: int = 0
 
     def __hash__(self) -> int:
         """Hashes only the id and the version, which is fast, and works even if the default of a column cannot be
         hashed.
         """
         return hash((self.id, self.version))
+
+    def fits(self, version: int) -> bool:
+        """Returns whether a plan for this version of the entry still works, because at most its privileges differ."""
+        return version == self.version or 0 < self.defined_in <= version < self.version
 
     @property
     def physical(self) -> str:
@@ -502,6 +508,23 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
         """Returns the ids of all entries that it drops, creates or replaces."""
         return [*self.dropped, *[entry.id for entry in self.put]]
 
+    @property
+    def is_of_privileges(self) -> bool:
+        """Returns whether it changes only owners and grants. Others can go on using its entries meanwhile."""
+        return bool(self.put) and not self.dropped and all(entry.defined_in for entry in self.put)
+
+    @property
+    def locked_ids(self) -> list[int]:
+        """Returns the ids that it keeps to itself while it is spilled: its entries, or only their definitions."""
+        return list(map(definition_id, self.ids)) if self.is_of_privileges else self.ids
+
+
+def definition_id(entry: int) -> int:
+    """Returns the id under which the definition of an entry is locked apart from its rows. Only schema changes want
+    that lock. `abs` gives the entry's id back.
+    """
+    return -entry
+
 
 class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
     """Holds a transaction's uncommitted schema changes, which a worker lays over the committed catalog. Its `version`
@@ -582,7 +605,8 @@ INTENTION_MODES = (LockMode.IS, LockMode.IX)
 class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/5-shard-transactions.md).
 
-    `table` is an id. `key` is an encoded key or key prefix (`keys.encode`), or b"" for the whole table on that shard.
+    `table` is an entry's id or its `definition_id`. `key` is an encoded key or key prefix (`keys.encode`), or b"" for
+    the whole table on that shard.
     """
 
     table: int
@@ -592,6 +616,10 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
     @property
     def is_intention(self) -> bool:
         return self.mode in INTENTION_MODES
+
+    @property
+    def is_on_definition(self) -> bool:
+        return self.table < 0
 
 
 class WaitPolicy(IntEnum):
@@ -658,9 +686,10 @@ ALL_APPLICATIONS = -1
 
 
 class Revocation(msgspec.Struct, array_like=True, frozen=True):
-    """Marks a schema change that takes privileges away, on the `entries` with these ids and from these `users`.
+    """Marks a schema change that takes privileges away, from these `users`.
 
-    Such a change does not wait long for the transactions of these users, but aborts them.
+    If one of their transactions has locked one of the `entries`, the change does not wait long, but aborts it. These
+    are ids as in `Lock.table`.
     """
 
     entries: tuple[int, ...]

@@ -1,68 +1,101 @@
-"""Checks that a REVOKE preempts older transactions, and that these still happen completely or not at all."""
+"""Checks that a change of privileges goes on beside the writers of its table, and that neither disturbs the other."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
 
-from tests.sim.env.timeline import MS
-from tests.sim.scripting import SqlClient, wait_for_response
+from nodes.core.txn.participant.spilling import MAX_BUFFERED_ROWS
+from tests.sim.env.timeline import SECOND
+from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.simulation import Simulation
+from tests.sim.workloads.operations import as_received
 from txstore.protocol.messages import TxnOp
-from txstore.protocol.requests import Reply, Statement
+from txstore.protocol.requests import Reply
 
-ROWS = 9
-PAUSE_MS = 500
+IS_GRANTED = "SELECT has_table_privilege('public', 't', 'UPDATE')"
+REVOKE = "REVOKE UPDATE ON t FROM PUBLIC"
 
 
-@pytest.fixture(scope="module")
-def client() -> Iterator[SqlClient]:
+@contextmanager
+def granted_table() -> Iterator[SqlClient]:
     client = SqlClient(Simulation(7, "calm"))
     with closing(client.simulation.cluster):
-        assert isinstance(client.query("CREATE TABLE t (id INT PRIMARY KEY, a INT)"), Reply)
-        assert isinstance(client.query(f"INSERT INTO t SELECT generate_series(1, {ROWS}), 0"), Reply)
+        for sql in ("CREATE TABLE t (id INT PRIMARY KEY, a INT)", "GRANT UPDATE ON t TO PUBLIC"):
+            assert isinstance(client.query(sql), Reply)
         yield client
 
 
-def stay_busy(client: SqlClient, txn: str, duration_ms: int) -> None:
-    """An idle transaction would time out."""
-    for passed_ms in range(0, duration_ms, PAUSE_MS):
-        client.call(txn, TxnOp.RUN, Statement("SELECT 1"))
-        client.simulation.cluster.run(min(PAUSE_MS, duration_ms - passed_ms) * MS)
+def begin(client: SqlClient, *statements: str) -> SqlTransaction:
+    txn = SqlTransaction(client.simulation, client.driver)
+    for sql in statements:
+        txn.rows(sql)
+    return txn
 
 
-def commits_during_a_revoke(client: SqlClient, delay_ms: int) -> bool:
-    assert isinstance(client.query("GRANT UPDATE ON t TO PUBLIC"), Reply)
-    holder = client.begin(f"UPDATE t SET a = {delay_ms}")
-    revoke = client.send("REVOKE UPDATE ON t FROM PUBLIC")
-    stay_busy(client, holder, delay_ms)
-    is_committed = isinstance(client.call(holder, TxnOp.COMMIT), Reply)
-    assert isinstance(wait_for_response(client.simulation, revoke), Reply)
-    written = client.query(f"SELECT count(*) FROM t WHERE a = {delay_ms}").results[0].rows
-    assert written == [[ROWS if is_committed else 0]]
-    return is_committed
+def value(client: SqlClient, sql: str) -> object:
+    reply = client.query(sql)
+    assert isinstance(reply, Reply), reply
+    return as_received(reply).results[0].rows[0][0]
 
 
-@pytest.mark.long
-def test_a_commit_that_races_with_its_preemption_is_atomic(client: SqlClient) -> None:
-    """The bisection ends at the moment of the preemption."""
-    early_ms = 4_000
-    late_ms = 6_000
-    assert commits_during_a_revoke(client, early_ms)
-    assert not commits_during_a_revoke(client, late_ms)
-    while late_ms - early_ms > 4:
-        middle_ms = (early_ms + late_ms) // 2
-        if commits_during_a_revoke(client, middle_ms):
-            early_ms = middle_ms
-        else:
-            late_ms = middle_ms
+def test_a_writer_outlives_a_revoke() -> None:
+    with granted_table() as client:
+        writer = begin(client, "INSERT INTO t SELECT generate_series(1, 9), 0")
+        assert isinstance(client.query(REVOKE), Reply)
+        writer.rows("UPDATE t SET a = 1")
+        writer.commit()
+        assert (value(client, "SELECT sum(a) FROM t"), value(client, IS_GRANTED)) == (9, False)
 
 
-def test_a_grant_preempts_nobody(client: SqlClient) -> None:
-    holder = client.begin("UPDATE t SET a = 1")
-    grant = client.send("GRANT DELETE ON t TO PUBLIC")
-    stay_busy(client, holder, 6_000)
-    assert isinstance(client.call(holder, TxnOp.COMMIT), Reply)
-    assert isinstance(wait_for_response(client.simulation, grant), Reply)
+def test_an_open_revoke_hides_no_commit_and_a_large_commit_does_not_publish_it() -> None:
+    rows = 4 * MAX_BUFFERED_ROWS
+    with granted_table() as client:
+        revoker = begin(client, REVOKE, "GRANT SELECT ON t TO PUBLIC")
+        assert isinstance(client.query("INSERT INTO t VALUES (0, 0)"), Reply)
+        assert value(client, "SELECT count(*) FROM t") == 1
+        begin(client, f"INSERT INTO t SELECT generate_series(1, {rows}), 0", "UPDATE t SET a = 1 WHERE id = 0").commit()
+        assert value(client, "SELECT count(*) FROM t") == rows + 1
+        revoker.call(TxnOp.ROLLBACK)
+        assert isinstance(client.query("ALTER TABLE t ADD b INT"), Reply)
+        assert (value(client, "SELECT count(*) FROM t"), value(client, IS_GRANTED)) == (rows + 1, True)
+
+
+@pytest.mark.parametrize("other", ["ALTER TABLE t ADD b INT", "GRANT SELECT ON t TO PUBLIC"])
+def test_another_change_of_the_table_waits_and_keeps_the_revoke(other: str) -> None:
+    with granted_table() as client:
+        revoker = begin(client, REVOKE)
+        changer = begin(client)
+        changer.blocked(other)
+        revoker.commit()
+        changer.result()
+        changer.commit()
+        assert value(client, IS_GRANTED) is False
+
+
+def test_a_change_that_waits_for_a_writer_does_not_hold_off_a_revoke() -> None:
+    with granted_table() as client:
+        writer = begin(client, "INSERT INTO t VALUES (1, 0)")
+        changer = begin(client)
+        changer.blocked("ALTER TABLE t ADD b INT")
+        assert isinstance(client.query(REVOKE), Reply)
+        writer.commit()
+        changer.result()
+        changer.commit()
+        assert (value(client, "SELECT count(*) FROM t WHERE b IS NULL"), value(client, IS_GRANTED)) == (1, False)
+
+
+def test_new_leaders_undo_an_open_revoke_and_keep_the_commits_beside_it() -> None:
+    with granted_table() as client:
+        cluster = client.simulation.cluster
+        begin(client, REVOKE, "GRANT SELECT ON t TO PUBLIC")
+        assert isinstance(client.query("INSERT INTO t SELECT generate_series(1, 9), 1"), Reply)
+        for node in list(cluster.nodes):
+            cluster.crash(node, power=True)
+        for node in list(cluster.nodes):
+            cluster.start(node)
+        cluster.run(5 * SECOND)
+        assert isinstance(client.query("ALTER TABLE t ADD b INT"), Reply)
+        assert (value(client, "SELECT sum(a) FROM t"), value(client, IS_GRANTED)) == (9, True)

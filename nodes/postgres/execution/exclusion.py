@@ -41,7 +41,7 @@ class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
         table = self.check.child.table
         index = self.check.constraint
         current = database.entries.by_id.get(table.id)
-        if current is None or current.version != table.version:
+        if current is None or not current.fits(table.version):
             return False
         database.load([current])
         candidates = rows.unpack(table, self.check.read_rows)

@@ -7,11 +7,15 @@ their real names. So a request that needs them is planned at least twice.
 
 Every user shard gets the change under the X locks of its entries. A change also locks its new names, and takes IS on
 the entries that it builds on. So it waits for the uncommitted changes that it would conflict with.
+
+A change of privileges locks only the *definitions* of its entries, as every other change does too. So it waits for no
+reader or writer, and their plans go on working (`TableDef.fits`). Each statement confirms its grants by itself.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 import msgspec
 import xxhash
@@ -44,6 +48,7 @@ from nodes.sql.schema import (
     TableDef,
     TableOrigin,
     as_change,
+    definition_id,
 )
 from nodes.sql.sequences import definition_of
 from nodes.sql.shard_map import ShardMap
@@ -99,9 +104,13 @@ def planned_change(
     last_used = request.last_used(catalog)
     version = last_used + max(1, sum(entry.id == 0 for entry in put))
     ids = iter(range(last_used + 1, version + 1))
+    is_of_privileges = not dropped and _changes_only_privileges(catalog, put)
+    if is_of_privileges:
+        put = [replace(catalog.by_id[entry.id], privileges=entry.privileges) for entry in put]
     stamped = [
         replace(
             entry,
+            defined_in=(entry.defined_in or entry.version) if is_of_privileges else 0,
             id=entry.id or next(ids),
             version=version,
             complete_at=version if entry.complete_at == THIS_VERSION else entry.complete_at,
@@ -120,7 +129,7 @@ def planned_change(
     versions = [(entry.id, entry.version) for entry in existing]
     fragment = Fragment(0, "", [], versions, locks, writes=True, ddl=change, spills_ddl=True)
     fragment.point = _is_quick(change, existing)
-    fragment.revocation = _revocation(catalog, put)
+    fragment.revocation = _revocation(catalog, put) if is_of_privileges else None
     return PlannedChange(catalog.version, last_used, fragment)
 
 
@@ -128,19 +137,22 @@ def _revocation(catalog: Catalog, put: Sequence[TableDef]) -> Revocation | None:
     """Returns who loses privileges on which entries by this change, or None if nobody does."""
     ids: list[int] = []
     users: set[int] = set()
-    for entry in [entry for entry in put if _changes_only_privileges(catalog, entry)]:
+    for entry in put:
         old = with_default_acl(catalog.by_id[entry.id])
         if losing := Roles(catalog.table(ROLES_ENTRY)).users_losing(old, with_default_acl(entry)):
-            ids.append(entry.id)
+            ids.append(definition_id(entry.id))
             users |= losing
     return Revocation(tuple(ids), tuple(sorted(users))) if ids else None
 
 
-def _changes_only_privileges(catalog: Catalog, entry: TableDef) -> bool:
-    old = catalog.by_id.get(entry.id)
-    if old is None or old.privileges == entry.privileges:
+def _changes_only_privileges(catalog: Catalog, put: Sequence[TableDef]) -> bool:
+    """Returns whether some of these entries get other privileges, and nothing else about any of them changes."""
+    if not all(entry.id in catalog.by_id for entry in put):
         return False
-    return (old.script, old.depends_on) == (entry.script, entry.depends_on)
+    pairs = [(catalog.by_id[entry.id], entry) for entry in put]
+    definition = attrgetter("name", "script", "depends_on", "detail")
+    is_same = all(definition(old) == definition(new) for old, new in pairs)
+    return is_same and any(old.privileges != new.privileges for old, new in pairs)
 
 
 def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
@@ -161,7 +173,10 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     That includes indirect dependencies. A new constraint of a domain, for example, must see every table that uses the
     domain through another one.
     """
-    defined = [entry for entry in change.put if not _changes_only_privileges(catalog, entry)]
+    definition_locks = [Lock(definition_id(id), b"", LockMode.X) for id in sorted(change.ids) if id in catalog.by_id]
+    if change.is_of_privileges:
+        return definition_locks
+    defined = [entry for entry in change.put if not _changes_only_privileges(catalog, [entry])]
     direct = [dependency for entry in defined for dependency in catalog.dependencies(entry)]
     needed = {dependency.id for dependency in closure(direct, catalog.dependencies)} - {CATALOG_TABLE, *change.ids}
     named = [entry for entry in change.put if not entry.job_id or entry.kind == EntryKind.DATABASE]
@@ -186,6 +201,7 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
             else []
         ),
         *word_locks,
+        *definition_locks,
     ]
 
 
@@ -227,7 +243,7 @@ def lock_namespace(planned: PlannedChange, namespace: str) -> None:
 
 
 def preempt_all(planned: PlannedChange, entries: Sequence[TableDef], roles: Roles) -> None:
-    """Makes a change lock these further entries, and abort the transactions that keep it waiting, as a REVOKE does."""
+    """Makes a change lock these further entries, and abort the transactions that keep it waiting."""
     assert planned.fragment is not None, "the change has an entry"
     planned.fragment.locks += [Lock(entry.id, b"", LockMode.X) for entry in entries]
     planned.fragment.revocation = Revocation(tuple([entry.id for entry in entries]), roles.all_users())

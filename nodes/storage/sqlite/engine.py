@@ -278,7 +278,7 @@ class SqliteEngine(SqliteStore):
 
     def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
         self.define(change, UNCOMMITTED)
-        self._step(lambda: spills.hide_ddl(self._main, txn, number, change.ids, ts))
+        self._step(lambda: spills.hide_ddl(self._main, txn, number, change, ts))
 
     def undo_spill(self, txn: bytes, number: int) -> None:
         def undo() -> None:

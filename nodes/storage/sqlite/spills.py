@@ -8,7 +8,8 @@ versions that it replaced. The first spill creates both tables.
 
 For example, after spills at 21 and 22 and a commit at 50, the snapshots from 21 to 49 read the table at 20.
 
-A schema change within a transaction is spilled too. It opens intervals for its entries, and tables.py applies it.
+A schema change within a transaction is spilled too. It opens intervals for its entries, and tables.py applies it. A
+change of privileges opens them for the ids of their definitions instead (`Change.locked_ids`), which hides no rows.
 
 *Invariants*: only the interval's transaction writes the table within the interval, because it has the exclusive lock.
 Undoing the newest spill restores the rows and the history exactly. An interval and its history stay until the
@@ -24,7 +25,7 @@ import apsw
 import msgspec
 
 from nodes.core.engine import SpillInfo
-from nodes.sql.schema import UNCOMMITTED, Image
+from nodes.sql.schema import UNCOMMITTED, Change, Image
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped
@@ -100,7 +101,7 @@ def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
 
 def hidden_tables(connection: SqliteConnection) -> list[tuple[bytes, int]]:
     """Returns the id of the transaction and that of the entry for each hidden interval, whether it is open or not."""
-    return connection.read("SELECT txn, table_id FROM engine_hidden") if _has_tables(connection) else []
+    return connection.read("SELECT txn, abs(table_id) FROM engine_hidden") if _has_tables(connection) else []
 
 
 def _ddl_of(connection: SqliteConnection, txn: bytes) -> dict[int, SpilledDdl]:
@@ -117,9 +118,9 @@ def hide(
     _record(connection, txn, number, layout.table.id, ts, keys, [layout.table.id])
 
 
-def hide_ddl(connection: SqliteConnection, txn: bytes, number: int, tables: list[int], ts: int) -> None:
-    """Records a schema change of these entries that was just applied."""
-    _record(connection, txn, number, _DDL, ts, SpilledDdl(tables), tables)
+def hide_ddl(connection: SqliteConnection, txn: bytes, number: int, change: Change, ts: int) -> None:
+    """Records a schema change that was just applied."""
+    _record(connection, txn, number, _DDL, ts, SpilledDdl(change.ids), change.locked_ids)
 
 
 def _record(
@@ -137,9 +138,9 @@ def _record(
 
 
 def publish_spills(connection: SqliteConnection, txn: bytes, commit_ts: int) -> list[int]:
-    """Ends the transaction's hidden intervals at `commit_ts`, and returns the ids of their entries."""
-    sql = "UPDATE engine_hidden SET end = ? WHERE txn = ? RETURNING table_id"
-    return [table for (table,) in connection.execute(sql, (commit_ts, txn))]
+    """Ends the transaction's hidden intervals at `commit_ts`, and returns the ids of the entries it has redefined."""
+    connection.execute("UPDATE engine_hidden SET end = ? WHERE txn = ?", (commit_ts, txn))
+    return sorted({table for ddl in _ddl_of(connection, txn).values() for table in ddl.tables})
 
 
 def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes, number: int) -> SpilledDdl:

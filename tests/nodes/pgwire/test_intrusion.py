@@ -268,12 +268,66 @@ def test_no_size_counts_the_rows_behind_a_barrier(admin, mallory):
         mallory.execute(f"SELECT txstore_real_pg_relation_size(oid) {loading}")
 
 
-def test_a_role_cannot_hold_off_its_revoke(admin, mallory):
-    admin.execute("CREATE TABLE shared (id int PRIMARY KEY); GRANT SELECT ON shared TO PUBLIC")
-    mallory.execute("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE shared")
-    admin.execute("REVOKE SELECT ON shared FROM PUBLIC")
+@pytest.mark.parametrize(
+    "holding", ["TABLE shared", "LOCK shared", "INSERT INTO shared SELECT generate_series(1, 20000)"]
+)
+def test_a_role_cannot_hold_off_its_revoke(admin, mallory, holding):
+    admin.execute(
+        "DROP TABLE IF EXISTS shared; CREATE TABLE shared (id int PRIMARY KEY); GRANT ALL ON shared TO PUBLIC"
+    )
+    reading = "SELECT * FROM shared WHERE id = 1"
+    mallory.execute(f"BEGIN ISOLATION LEVEL SERIALIZABLE; {holding}")
+    for _ in range(3):  # the plan is known by then
+        mallory.execute(reading)
+    admin.execute("REVOKE ALL ON shared FROM PUBLIC")
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        mallory.execute(reading)
+    mallory.execute("ROLLBACK")
+
+
+def test_a_role_cannot_hold_off_its_revoke_by_a_change_of_the_definition(admin, mallory):
+    admin.execute("CREATE TABLE passed_on (id int); GRANT SELECT ON passed_on TO mallory WITH GRANT OPTION")
+    mallory.execute("BEGIN; GRANT SELECT ON passed_on TO PUBLIC")
+    admin.execute("REVOKE ALL ON passed_on FROM mallory")
     with pytest.raises(psycopg.errors.SerializationFailure):
         mallory.execute("COMMIT")
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_an_owners_revoke_aborts_nobody(server, admin, mallory, level):
+    """All that the other transaction has left for its commit was planned before the privileges changed."""
+    name = level.lower().replace(" ", "_")
+    admin.execute(f"CREATE USER {name} PASSWORD '{PASSWORD}'")
+    admin.execute("DROP SCHEMA IF EXISTS lent CASCADE; CREATE SCHEMA lent AUTHORIZATION mallory")
+    mallory.execute(
+        """CREATE TABLE lent.parents (id int PRIMARY KEY);
+        CREATE TABLE lent.items (id serial PRIMARY KEY, parent int REFERENCES lent.parents INITIALLY DEFERRED,
+            code int UNIQUE INITIALLY DEFERRED, during int4range,
+            EXCLUDE USING gist (during WITH &&) INITIALLY DEFERRED);
+        CREATE TABLE lent.plain (id int PRIMARY KEY, n int); CREATE INDEX ON lent.plain (n);
+        CREATE FUNCTION lent.note() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO lent.plain VALUES (-NEW.id, 0); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER noted AFTER INSERT ON lent.items INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION lent.note();
+        CREATE VIEW lent.everything AS TABLE lent.items"""
+    )
+    objects = [f"ALL {kind} IN SCHEMA lent" for kind in ("TABLES", "SEQUENCES", "FUNCTIONS")] + ["SCHEMA lent"]
+    mallory.execute("; ".join(f"GRANT ALL ON {each} TO PUBLIC, {name}" for each in objects))
+    with server.connect(name, dbname="intrusion") as other:
+        other.execute(f"BEGIN ISOLATION LEVEL {level}")
+        other.execute("INSERT INTO lent.plain VALUES (1, 1)")
+        other.execute("INSERT INTO lent.items (parent, code, during) VALUES (1, 1, '[1,2)'), (1, 2, '[2,3)')")
+        other.execute("DECLARE everything CURSOR FOR TABLE lent.everything; FETCH everything")
+        mallory.execute("BEGIN")
+        for each in objects:
+            mallory.execute(f"REVOKE ALL ON {each} FROM PUBLIC")
+        other.execute("INSERT INTO lent.items (code) VALUES (3)")
+        mallory.execute("COMMIT")
+        admin.execute(f"ALTER TABLE lent.items OWNER TO {name}")
+        assert len(other.execute("FETCH ALL everything").fetchall()) == 1
+        other.execute("INSERT INTO lent.parents VALUES (1)")
+        other.execute("COMMIT")
+    assert admin.execute("SELECT id FROM lent.plain ORDER BY 1").fetchall() == [(-3,), (-2,), (-1,), (1,)]
 
 
 def test_slow_statements_do_not_stop_their_role_and_only_an_administrator_ends_them(server, admin, mallory):

@@ -59,7 +59,7 @@ Version = tuple[int, bytes, list[Any] | None]  # commit_ts, txn, row (None: dele
 
 
 def tables_of(spill: Spill) -> list[int]:
-    return [spill.images[0].table] if spill.ddl is None else spill.ddl.ids
+    return [spill.images[0].table] if spill.ddl is None else spill.ddl.locked_ids
 
 
 class ShardModel:

@@ -77,8 +77,7 @@ MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard
 MAX_ACTIVE = 4_096  # further transactions are refused with BUSY
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this often
-PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
-PREEMPT_ALL_TICKS = 100  # it aborts all other holders after five seconds, because the role may be blocking them
+PREEMPT_TICKS = 20  # a REVOKE waits a second for the schema changes of the role that it concerns
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
 # A wound or the deadline can abort these states.
 ABORTABLE = (
@@ -298,11 +297,11 @@ class Participant:
                 self._preempt_for(self.active[txn])
 
     def _preempt_for(self, waiter: ActiveTxn) -> None:
-        """If `waiter` revokes privileges, aborts the transactions that have held it off for too long, however old they
-        are.
+        """If `waiter` revokes privileges, aborts the transactions of their losers that have held it off for too long,
+        however old they are.
         """
         revocation = waiter.fragments[0].revocation if waiter.fragments else None
-        if revocation is None:
+        if revocation is None or self.host.now - waiter.waits_since < PREEMPT_TICKS:
             return
         resources = [(id, b"") for id in revocation.entries]
         holders = {txn: resource for resource in resources for txn in self.locks.conflicting([(resource, Mode.X)])}
@@ -311,8 +310,7 @@ class Participant:
             owner = ids.owner_of(txn)
             # An id names its user, but not the role of an application, so all applications count as one user.
             is_losing = (ALL_APPLICATIONS if owner in applications.USERS else owner) in revocation.users
-            grace_ticks = PREEMPT_TICKS if is_losing else PREEMPT_ALL_TICKS
-            if holder is None or holder is waiter or self.host.now - waiter.waits_since < grace_ticks:
+            if holder is None or holder is waiter or not is_losing:
                 continue
             if holder.state in ABORTABLE:
                 self._end(holder, RefusalCause.WOUNDED, (waiter.txn, resource))

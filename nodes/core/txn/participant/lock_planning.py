@@ -108,7 +108,8 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
     for fragment in active.fragments:
         for table, version in (*fragment.tables, *fragment.dependencies) if fragment.dependencies else fragment.tables:
             current = engine.table(table)
-            if current is None or current.version != version:
+            # A schema change replaces the whole entry, so it must not miss a change of the privileges either.
+            if current is None or (current.version != version and (fragment.spills_ddl or not current.fits(version))):
                 return table, 0 if current is None else current.version
         if fragment.spills_ddl:  # its versions are reserved at `s0`, and it takes effect by a spill, not at the commit
             continue

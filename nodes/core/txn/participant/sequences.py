@@ -81,7 +81,7 @@ class SequenceServer:
             return
         sequence = self._participant.state.engine.table(request.sequence)
         is_closed = self.is_suspended or self._participant.state.split is not None
-        if is_closed or sequence is None or sequence.version != request.version:
+        if is_closed or sequence is None or not sequence.fits(request.version):
             self._respond(request, None)
         elif request.corrects is not None:
             self._take_back(request)

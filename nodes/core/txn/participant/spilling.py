@@ -8,7 +8,8 @@ undoes the newest spill, after a rollback to a savepoint or an abort. A transact
 time, so other transactions get their turns in between.
 
 A schema change within a transaction is always spilled, after the images of its tables (decision 018). So all images in
-memory fit the store's definitions, and each spill is undone under the definition with which it was installed.
+memory fit the store's definitions, and each spill is undone under the definition with which it was installed. A change
+of privileges locks only definitions (`Change.locked_ids`), so others go on writing its tables, and may spill rows.
 
 *Invariants*: a table with spills stays locked until they are committed or undone, also under a new leader. A step runs,
 and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's timestamp is
@@ -128,7 +129,7 @@ class Spiller:
         base.spills += len(batches)
         base.ddl = None
         for batch in batches:
-            for table in batch.ids if isinstance(batch, Change) else [batch[0].table]:
+            for table in batch.locked_ids if isinstance(batch, Change) else [batch[0].table]:
                 if table not in active.last_commits:
                     active.last_commits[table] = self._last_commit(table)
         self._run_job(active, spills, batches, callback)

@@ -56,6 +56,7 @@ from nodes.sql.schema import (
     Fragment,
     Image,
     as_change,
+    definition_id,
 )
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 from txstore.protocol import ids
@@ -238,7 +239,7 @@ class ShardState:
                 if self.may_have_any((name,), UNCOMMITTED - 1):
                     return False
             elif not self._is_last_committed(id, version) or [
-                change for change in changing if (id, b"", Mode.X) in change.locks
+                change for change in changing if (definition_id(id), b"", Mode.X) in change.locks
             ]:
                 return False
         return True
@@ -403,7 +404,7 @@ class ShardState:
             if self.on_rows is not None:
                 self.on_rows(entry.images)
         else:
-            spilled.tables.update(entry.ddl.ids)
+            spilled.tables.update(entry.ddl.locked_ids)
             spilled.ddl.add(entry.number)
         self._write_buffer.spill(entry, spilled)
 

@@ -88,19 +88,24 @@ class SchemaTxn:
         """Takes the `contended_locks` of a change.
 
         Once the transaction has locked a sequence, it must advance that itself (`TxnSequences`). A step that fails may
-        keep some of its locks, so each sequence gets a step of its own, whose outcome leaves no doubt.
+        keep some of its locks, so each sequence gets a step of its own, whose outcome leaves no doubt. The definitions
+        come last, so that a change which waits for a table's users does not keep a REVOKE waiting for them too.
         """
         if planned.fragment is None:
             return
         step = replace(NO_OP, revocation=planned.fragment.revocation)
-        entries = [self.catalog.table_of(id) for id, _ in planned.fragment.tables]
+        locks = planned.contended_locks
+        changed = [] if planned.change.is_of_privileges else planned.fragment.tables
+        entries = [self.catalog.table_of(id) for id, _ in changed]
         sequences = {entry.id: entry for entry in entries if entry is not None and entry.kind == EntryKind.SEQUENCE}
-        if other_locks := [lock for lock in planned.contended_locks if lock.table not in sequences]:
+        if other_locks := [lock for lock in locks if not lock.is_on_definition and lock.table not in sequences]:
             await self._run_on_user_shards(replace(step, locks=other_locks), deadline)
         for id, sequence in sequences.items():
             locking = replace(step, locks=[Lock(id, b"", LockMode.X)])
             await self.access.run({shard_of(sequence, self.gateway.host.shards): [locking]}, deadline)
             self.sequences.adopt(sequence)
+        if definition_locks := [lock for lock in locks if lock.is_on_definition]:
+            await self._run_on_user_shards(replace(step, locks=definition_locks), deadline)
 
     async def lock_catalog(self, deadline: int) -> None:
         """Locks the catalog on `s0` against the commits and the reservations of all transactions, including its own."""
@@ -118,7 +123,7 @@ class SchemaTxn:
         self.access.move_modes(partial(_name_after, self.catalog, catalog))
         self.access.catalog = catalog
         for entry in change.put:
-            if entry.kind == EntryKind.SEQUENCE:
+            if entry.kind == EntryKind.SEQUENCE and not change.is_of_privileges:
                 self.sequences.adopt(entry)
 
     async def publish(self, deadline: int) -> None:

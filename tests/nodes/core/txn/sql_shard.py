@@ -55,10 +55,10 @@ class SqlShard(ShardReplica):
         self.receive(message)
 
     def held(self, txn: bytes) -> str:
-        """Formats the transaction's locks in key order, like `IX, SIX 1, IX 1 2, X 1 2 x`."""
+        """Formats the transaction's locks in key order, like `IX, SIX 1, IX 1 2, X 1 2 x`. A definition has `D`."""
         types = [self.table_def.columns[i].type for i in self.table_def.primary_key]
         found = []
         for (table, key), mode in sorted(self.locks.held_by(txn).items()):
             values = [str(value) for value in keys.decode([TEXT] if table == CATALOG_TABLE else types, key)]
-            found.append(" ".join([mode.name, *values]))
+            found.append(" ".join([mode.name if table > 0 else "D", *values]))
         return ", ".join(found)

@@ -16,11 +16,11 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.txn.messages import SnapshotRead, SnapshotRows
-from nodes.core.txn.participant.execution import PREEMPT_ALL_TICKS, PREEMPT_TICKS, WOUND_AGAIN_TICKS
+from nodes.core.txn.participant.execution import PREEMPT_TICKS, WOUND_AGAIN_TICKS
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import InsertPlan, PlanKind, SearchPlan
-from nodes.sql.schema import Revocation, TableDef, WaitPolicy
+from nodes.sql.schema import Revocation, TableDef, WaitPolicy, definition_id
 from nodes.sql.shard_map import ShardMap
 from tests.nodes.core.txn.fakes import CLUSTER, GATEWAY_NODE, execute, new_id, step_of
 from tests.nodes.core.txn.sql_shard import LINES, SqlShard
@@ -162,13 +162,15 @@ CASES = {
         (READ + "a = 2", SET + IN_1_1_X),
     ),
     # DDL locks each entry that it changes as a whole. The primary key has an entry of its own.
-    "add column": LockCase("ALTER TABLE lines ADD COLUMN e INT", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "drop column": LockCase("ALTER TABLE lines DROP COLUMN d", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "add check": LockCase("ALTER TABLE lines ADD CHECK (d >= 0)", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "rename": LockCase("ALTER TABLE lines RENAME TO other", "IX, S , X other, X, X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "create index": LockCase("CREATE INDEX ON lines (d)", "X, X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "truncate": LockCase("TRUNCATE lines", "X, X, X, X", (READ + IN_1_1_X, PUT_3_1_Z), ()),
-    "drop table": LockCase("DROP TABLE lines", "X, X", (READ + IN_1_1_X, SET + "a = 1"), ()),
+    "add column": LockCase("ALTER TABLE lines ADD COLUMN e INT", "D, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "drop column": LockCase("ALTER TABLE lines DROP COLUMN d", "D, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "add check": LockCase("ALTER TABLE lines ADD CHECK (d >= 0)", "D, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "rename": LockCase(
+        "ALTER TABLE lines RENAME TO other", "D, D, IX, S , X other, X, X", (READ + "a = 1", PUT_3_1_Z), ()
+    ),
+    "create index": LockCase("CREATE INDEX ON lines (d)", "D, X, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "truncate": LockCase("TRUNCATE lines", "D, D, X, X, X, X", (READ + IN_1_1_X, PUT_3_1_Z), ()),
+    "drop table": LockCase("DROP TABLE lines", "D, D, X, X", (READ + IN_1_1_X, SET + "a = 1"), ()),
     "create table": LockCase(
         "CREATE TABLE other (a INT PRIMARY KEY)", "IX, S , X other, X other_pkey, X, X", (), (PUT_3_1_Z, FULL_SCANS[0])
     ),
@@ -371,19 +373,17 @@ def _session_shapes() -> set[str]:
     }
 
 
-@pytest.mark.parametrize(
-    ("owner", "is_revoked", "grace_ticks"),
-    [(7, True, PREEMPT_TICKS), (8, True, PREEMPT_ALL_TICKS), (7, False, PREEMPT_ALL_TICKS)],
-)
-def test_a_revoke_aborts_those_who_keep_its_table_locked(owner: int, is_revoked: bool, grace_ticks: int) -> None:
+@pytest.mark.parametrize(("owner", "is_revoked"), [(7, True), (8, True), (7, False)])
+def test_a_revoke_aborts_only_a_loser_who_is_changing_its_table(owner: int, is_revoked: bool) -> None:
     shard = SqlShard()
     holder = ids.new_txn_id(5, GATEWAY_NODE, 1, 1, "c2", CLUSTER, owner)
-    shard.receive(replace(step_of(holder, 1, shard.fragment(READ + IN_1_1_X)), is_interactive=True))
-    revocation = Revocation((shard.table_def.id if is_revoked else 999,), users=(7,))
-    shard.receive(execute(SECOND, replace(shard.fragment("GRANT SELECT ON lines TO PUBLIC"), revocation=revocation)))
-    for tick in range(grace_ticks + WOUND_AGAIN_TICKS):
-        assert tick >= grace_ticks or shard.locks.is_waiting(SECOND)
+    grant = shard.fragment("GRANT SELECT ON lines TO PUBLIC")
+    shard.receive(replace(step_of(holder, 1, grant), is_interactive=True))
+    revocation = Revocation((definition_id(shard.table_def.id if is_revoked else 999),), users=(7,))
+    shard.receive(execute(SECOND, replace(grant, revocation=revocation)))
+    for tick in range(PREEMPT_TICKS + WOUND_AGAIN_TICKS):
+        assert tick >= PREEMPT_TICKS or shard.locks.is_waiting(SECOND)
         for active in shard.machine.leadership.participant.active.values():
             active.last_contact = shard.host.now  # its gateway answers
         shard.advance(1)
-    assert shard.locks.is_waiting(SECOND) == bool(shard.held(holder)) != is_revoked
+    assert shard.locks.is_waiting(SECOND) == bool(shard.held(holder)) != (is_revoked and owner == 7)
