@@ -37,6 +37,7 @@ from txstore.protocol.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
 
+OWN_ROLE_SQL = "CALL pg_catalog.txstore_become('txstore')"  # ends the role of a client, or of a table's owner
 STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")  # stored texts have these settings, whatever the session's
 _GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
 
@@ -143,9 +144,9 @@ def copy_in(
     analyze = f"; {analyze_sql(sql_name)}" if analyses and len(rows) > ANALYSED_ROWS else ""
     script = f"COPY {sql_name}{column_list} FROM STDIN"
     if enter_sql:
-        script = f"{enter_sql}; {script}; SET LOCAL ROLE NONE; SET LOCAL search_path TO DEFAULT"
+        script = f"{enter_sql}; {script}; {OWN_ROLE_SQL}; SET LOCAL search_path TO DEFAULT"
     elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
-        script += f" WHERE {act_as_owner_sql(sql_name)}; SET LOCAL ROLE NONE; SET LOCAL txstore.acts_as_owner = off"
+        script += f" WHERE {act_as_owner_sql(sql_name)}; {OWN_ROLE_SQL}"
     script = as_table(table, script, sql_name)
     if generated := [quote_literal(name) for position, name in names.items() if table.columns[position].is_generated]:
         # COPY refuses generated columns, so they count as ordinary ones meanwhile.
@@ -250,7 +251,8 @@ def refuse_unstable_keys(
     if not pairs:
         return
     loader_id = connection.rows("CALL txstore_transaction_id(NULL)")[0][0] if only_written else "0"
-    checksums = "; ".join([f"{_key_checksum_sql(table, index)} WHERE xmin <> '{loader_id}'" for table, index in pairs])
+    after = f"WHERE xmin <> '{loader_id}'; {OWN_ROLE_SQL}"
+    checksums = "; ".join([f"{_key_checksum_sql(table, index)} {after}" for table, index in pairs])
     neutral = f"{time_settings_sql(STORED_TIMES)}; SET LOCAL txstore.now = ''; SET LOCAL txstore.session = ''"
     try:
         results = connection.run(f"{time_settings_sql(times)}; {checksums}; {neutral}; {checksums}")
@@ -301,12 +303,19 @@ def _printed(type: str, values: list[Value]) -> list[str]:
     ]
 
 
-def select_all_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
-    """Returns the query for all rows of the table, each with its ctid and its keys in these indexes."""
+def select_all_sql(table: TableDef, index_defs: Sequence[TableDef], clauses: str = "") -> str:
+    """Returns the query for all rows of the table, each with its ctid and its keys in these indexes. `clauses` follow
+    its FROM. If the keys need the table's owner, a second statement ends that role.
+    """
     items = selected_items(table, index_defs)
     if any(map(_may_run_code, index_defs)):
         items = _computed_as_owner(table, items)
-    return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+    return then_own_role(f"SELECT {', '.join(items)} FROM {table.sql_name} {clauses}", index_defs)
+
+
+def then_own_role(statement: str, index_defs: Sequence[TableDef]) -> str:
+    """Completes a statement that computes the keys of these indexes, so that it ends with our own role."""
+    return f"{statement}; {OWN_ROLE_SQL}" if any(map(_may_run_code, index_defs)) else statement
 
 
 def _may_run_code(index: TableDef) -> bool:
@@ -321,10 +330,10 @@ def _may_run_code(index: TableDef) -> bool:
 
 def _computed_as_owner(table: TableDef, items: list[str]) -> list[str]:
     """Returns a select list whose items are computed as the table's owner. PostgreSQL computes a list in its order, so
-    the first item switches the role, and an added one at the end switches it back.
+    the first item switches the role. OWN_ROLE_SQL must follow the statement.
     """
     first = f"CASE WHEN {act_as_owner_sql(table.sql_name)} THEN {items[0]} END"
-    return [first, *items[1:], "pg_catalog.txstore_act_as_owner(NULL)"]
+    return [first, *items[1:]]
 
 
 def selected_items(table: TableDef, index_defs: Sequence[TableDef]) -> list[str]:

@@ -131,6 +131,7 @@ class _WorkerState:
             with nullcontext() if is_for_tools else self.maintenance():
                 connection = PostgresConnection(space.root, *key, detail.locale)
                 self._report(connection)
+                connection.on_reconnected = lambda: self._report_pids(connection)
                 embedded = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
         elif embedded is not self.database:
             self._report(embedded.connection)
@@ -140,7 +141,11 @@ class _WorkerState:
     def _report(self, connection: PostgresConnection) -> None:
         """Tells the node which process of PostgreSQL this worker uses from here on, and which ones are idle."""
         self.database = None
-        self.on_connected(connection.pid, [database.connection.pid for database in self._open.values()])
+        self._report_pids(connection)
+
+    def _report_pids(self, connection: PostgresConnection) -> None:
+        idle = [database.connection.pid for database in self._open.values() if database.connection is not connection]
+        self.on_connected(connection.pid, idle)
 
     def read_catalogs(
         self, evaluator: Evaluator, catalog_ts: int, context: StatementContext = DEFAULT_CONTEXT

@@ -51,6 +51,7 @@ from txstore.protocol.roles import ADMIN
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300  # after about this many changes of PostgreSQL's catalogs, they are vacuumed
+ROLE_VACUUM_TRANSACTIONS = 200  # each leaves dead memberships (`txstore_lend_role`); so many are vacuumed together
 FIRST_TABLE_ID = FIRST_TYPE_ID + FIRST_TYPE_ID // 2  # see `table_oid`
 SCRATCH_SCHEMA = f"txstore_scratch_{secrets.token_hex(8)}"  # no user can take this name
 # These are the kinds of tables and of their parts.
@@ -144,6 +145,7 @@ class EmbeddedDatabase:
         )
         self._maintenance = maintenance
         self._is_vacuuming = False
+        self._transactions = 0  # since the last VACUUM of the memberships
         self.entries = Catalog()
         self.roles = Roles(None)
         self._access: tuple[int, str] | None = None  # the roles' version and the script of the last `_sync_roles`
@@ -673,6 +675,10 @@ class EmbeddedDatabase:
             self._dead_entries = 0
             self._is_vacuuming = True
             self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded")
+        self._transactions += self.connection.is_watched
+        if self._transactions > ROLE_VACUUM_TRANSACTIONS:  # all workers share this catalog, so none may wait for it
+            self._transactions = 0
+            self.connection.send("VACUUM (SKIP_LOCKED, TRUNCATE false) pg_auth_members")
 
     def count_dead_entries(self, count: int) -> None:
         """Counts changes of PostgreSQL's catalogs that will be rolled back, towards the next VACUUM."""

@@ -2,11 +2,8 @@
 
 Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
 which outlives it and serves the next one. A worker reserves a database by locking its *slot*, which is a file of the
-same name in the server's socket directory. The size of that file records the database's state (`_SlotState`), so
-the state survives a worker that is killed.
-
-A rollback does not undo everything, such as setval. So a database is *tainted*, and is dropped before its next use,
-if the sandbox (sandbox.py) has refused users' code there, or if the connection ended while such code may have run.
+same name in the server's socket directory. That file is empty unless the database may have rolled-back rows, so this
+mark survives a worker that is killed.
 
 PostgreSQL's notices carry more than messages for the client: the trees of statements, and the reports of our functions
 in setup/. The connection passes them on to the sandbox, or collects them.
@@ -22,9 +19,8 @@ import re
 import select
 import signal
 import time
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from enum import IntFlag
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO
@@ -56,6 +52,7 @@ CONNECT_S = 60.0  # how long a new connection waits for the server
 FULL_DISK_CONNECT_S = 3.0  # the same on a disk that is almost full, where the server may never come
 RETRY_S = 0.01  # the pause between its attempts
 SUPERUSER = "txstore_superuser"
+CODE_LOGIN = "txstore_login"  # has no privileges of its own (setup/30-roles.sql)
 MAX_CLAIMS = 200  # attempts to take over a database; each waits for 50 ms
 CHUNK_ROWS = 100  # libpq delivers a result in chunks of this many rows
 MAX_WARNINGS = 100
@@ -85,6 +82,7 @@ _NOT_GRANTED = ("01006", "01007")  # the warnings privilege_not_revoked and priv
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # the slots with a suffix (`suffix_of` in catalog/databases.py)
 
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
+_TAKE_ROLE = b"CALL txstore_lend_role('txstore'); SET ROLE txstore; CALL txstore_lend_role(NULL); "
 
 # These map our names to the fields of PostgreSQL's messages. An error has the `_RAISED` ones only if it comes from a
 # user's routine.
@@ -107,13 +105,6 @@ _NOTICE = {"severity": DiagnosticField.SEVERITY, "sqlstate": DiagnosticField.SQL
 _process = lru_cache(maxsize=1)(psutil.Process)  # creating one costs more than reading its memory
 
 
-class _SlotState(IntFlag):
-    """The state of a slot's database, which is stored as the size of the slot's file."""
-
-    USED = 1  # it may have rolled-back rows, and must be shrunk
-    TAINTED = 2  # it must be dropped
-
-
 class PostgresLost(Unavailable):
     """The connection has ended. Nothing that ran on it had any effect, so the work can be repeated."""
 
@@ -133,6 +124,7 @@ class PostgresConnection:
         self.trees: list[str] = []  # holds the last tree that PostgreSQL printed outside of any function
         self.sandbox = sandbox.Sandbox()
         self.is_watched = False  # see `watch`
+        self.on_reconnected: Callable[[], None] = lambda: None  # `pid` has changed
         self._refusal = ""  # the feature that the sandbox has refused
         self.effects: list[bytes] = []  # the encoded reports for session/effects.py
         self.clock_readings: list[int] = []  # see setup/61-clock.sql
@@ -143,7 +135,7 @@ class PostgresConnection:
         begun = time.monotonic()
         while True:
             try:
-                self._slot, self._connection = _open(socket_dir, database, suffix, locale)
+                self._slot, connection = _open(socket_dir, database, suffix, locale)
                 break
             except OSError as error:
                 refuse_missing_locale(str(error))
@@ -154,19 +146,38 @@ class PostgresConnection:
                     message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
                     raise PostgresLost(message) from error
                 select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
-        self._connection.notice_handler = self._on_notice
-        self.pid = self._connection.backend_pid
+        self._adopt(connection)
         self.database = database
         self.row_count = 0  # of the last `stream`
         self._check_at = 0.0  # when the disk space is checked next
-        self._readable = select.poll()
-        self._readable.register(self._connection.socket, select.POLLIN)
         self._database_id = 0  # the next query may already need it for `_check_space`
         self._database_id = int(self.rows(_DATABASE_ID)[0][0])
 
+    def _adopt(self, connection: pq.abc.PGconn) -> None:
+        self._connection = connection
+        connection.notice_handler = self._on_notice
+        self.pid = connection.backend_pid
+        self._readable = select.poll()
+        self._readable.register(connection.socket, select.POLLIN)
+
+    def _log_in_for_code(self) -> None:
+        """Replaces the session with one of CODE_LOGIN in the same database, whose slot it must hold."""
+        path = Path(self._slot.name)
+        self._connection.finish()
+        connection = _connect(path.parent, CODE_LOGIN, path.name)
+        if not any(_claim(connection) for _ in range(MAX_CLAIMS)):
+            connection.finish()
+            raise _lost()
+        self._adopt(connection)
+        if int(self.rows(_DATABASE_ID)[0][0]) != self._database_id:  # the server has started again
+            self.close()
+            raise _lost()
+
     def close(self) -> None:
         """Stops a running statement, and leaves the database to `shrink_abandoned` or to the next connection."""
-        self._connection.notice_handler = None  # this cycle would keep `trees` until a full garbage collection
+        # These cycles would keep `trees` until a full garbage collection.
+        self._connection.notice_handler = None
+        self.on_reconnected = lambda: None
         self._connection.finish()
         self._slot.close()
 
@@ -180,26 +191,23 @@ class PostgresConnection:
             path = Path(self._slot.name)
             try:
                 self._slot, _ = _slot(path.parent, path.name, fcntl.LOCK_NB)
-                if _state_of(self._slot) & _SlotState.TAINTED:
-                    raise _lost()
                 path.touch()  # see `_drop_unused`
-                self.send("")  # `run` would leave the database tainted if the session has ended
-                list(self._results())
+                self.run("")
             except OSError, PostgresLost:
                 self.close()
 
     @contextmanager
     def reopened(self) -> Iterator[None]:
-        """Lets the catalogs be read once more after `close`. A tainted database stays so, and must run no code."""
+        """Lets the catalogs be read once more after `close`. No code may run meanwhile."""
         path = Path(self._slot.name)
         self.is_watched = False
         self._refusal = ""
         try:
-            self._slot, self._connection = _open_again(path)
-            self._readable = select.poll()
-            self._readable.register(self._connection.socket, select.POLLIN)
-            if int(self.rows(_DATABASE_ID)[0][0]) != self._database_id:
-                raise _lost()
+            self._slot, _ = _slot(path.parent, path.name, fcntl.LOCK_NB)
+        except OSError as error:  # another worker has taken it
+            raise _lost() from error
+        try:
+            self._log_in_for_code()
             yield
         finally:
             self.close()
@@ -241,8 +249,14 @@ class PostgresConnection:
         return self.sandbox.on_tree(title, tree.replace("\n", " "), stack) if self.is_watched else ""
 
     def watch(self) -> None:
-        """Turns the sandbox on. Call it outside a transaction, before any code of users can run."""
+        """Turns the sandbox on, and logs in so that code cannot change its role. Call it outside a transaction, before
+        any code of users can run.
+        """
         if not self.is_watched:
+            if self.database != CACHE_DATABASE:  # no code runs there
+                self.run("")  # waits for an earlier `send`
+                self._log_in_for_code()
+                self.on_reconnected()
             self.run(sandbox.WATCH_SQL)
             self.is_watched = True
 
@@ -278,7 +292,7 @@ class PostgresConnection:
 
     def send(self, script: str) -> None:
         """Sends statements that run no code of users, without waiting. The next call skips their results."""
-        self._begin(self._connection.send_query, script.encode(), may_run_code=False)
+        self._begin(self._connection.send_query, script.encode())
 
     def describe(self, sql: str) -> Result:
         """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns."""
@@ -329,11 +343,9 @@ class PostgresConnection:
         except OSError, psutil.Error:
             return False
 
-    def _begin(self, send: object, *arguments: object, may_run_code: bool = True) -> None:
+    def _begin(self, send: object, *arguments: object) -> None:
         """Discards the results of an earlier `send`, and calls this function of libpq to start a request."""
         self._check_sandbox()
-        if may_run_code:
-            self._mark(_SlotState.USED | _SlotState.TAINTED)  # in advance, because the worker may be killed
         try:
             while self._connection.get_result() is not None:
                 pass
@@ -341,11 +353,6 @@ class PostgresConnection:
             send(*arguments)  # type: ignore[operator]
         except psycopg.OperationalError as error:
             raise _lost() from error
-
-    def _mark(self, state: _SlotState) -> None:
-        """Records the database's state in its slot, if users' code may run there. After a refusal it stays tainted."""
-        if self.is_watched and self.is_open and not self._refusal:
-            self._slot.truncate(state)
 
     def _results(self, copies: Iterator[CopyData] | None = None) -> Iterator[Result]:
         """Yields the results of the running request, and feeds its COPYs. Raises its first error after all results are
@@ -364,7 +371,6 @@ class PostgresConnection:
                     yield result
         except psycopg.OperationalError as error:
             raise _lost() from error
-        self._mark(_SlotState.USED)
         if failure is not None:
             if not self.is_open:
                 raise _lost()
@@ -509,16 +515,13 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
         return io.StringIO(), _open_cache(socket_dir, suffix, locale)
     candidates = [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix)
     for slot, database in candidates:
-        if _state_of(slot) & _SlotState.TAINTED and not drop_database(socket_dir, database):
-            slot.close()
-            continue
         connection = _connect(socket_dir, "txstore", database)
         if b"does not exist" in connection.error_message:
             _create(socket_dir, database, locale)
             connection = _connect(socket_dir, "txstore", database)
         claimed = _claim(connection)
         if claimed:
-            slot.truncate(_SlotState.USED)
+            slot.truncate(1)  # marks the database as used
             return slot, connection
         reason = connection.error_message.decode(errors="replace")
         connection.finish()
@@ -526,22 +529,6 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
         if claimed is None:
             raise ConnectionError(reason)
     raise ConnectionError(f"an earlier session still uses the database {dbname}")
-
-
-def _open_again(path: Path) -> tuple[IO[str], pq.abc.PGconn]:
-    """Returns the slot at `path` and a new connection to its database, even a tainted one. Raises PostgresLost if
-    another worker has taken the slot, or the last session does not end.
-    """
-    try:
-        slot, database = _slot(path.parent, path.name, fcntl.LOCK_NB)
-    except OSError as error:
-        raise _lost() from error
-    connection = _connect(path.parent, "txstore", database)
-    if any(_claim(connection) for _ in range(MAX_CLAIMS)):
-        return slot, connection
-    connection.finish()
-    slot.close()
-    raise _lost()
 
 
 def _open_cache(socket_dir: Path, suffix: str, locale: Locale) -> pq.abc.PGconn:
@@ -574,14 +561,10 @@ def shrink_abandoned(socket_dir: Path) -> None:
     A database that cannot be reached yet keeps its mark for the next call."""
     for path in socket_dir.glob("worker*"):
         with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
-            if _state_of(slot) & _SlotState.USED:
+            if os.fstat(slot.fileno()).st_size:
                 fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if _shrink(socket_dir, path.name):
-                    slot.truncate(_state_of(slot) & _SlotState.TAINTED)
-
-
-def _state_of(slot: IO[str]) -> _SlotState:
-    return _SlotState(os.fstat(slot.fileno()).st_size)
+                    slot.truncate(0)
 
 
 def _shrink(socket_dir: Path, database: str) -> bool:
@@ -600,7 +583,8 @@ def _claim(connection: pq.abc.PGconn) -> bool | None:
     and None if the server does not answer.
     """
     with suppress(psycopg.OperationalError):
-        if _is_open(connection) and (rows := cells(connection.exec_(b"CALL txstore_claim(NULL)"))):
+        script = (_TAKE_ROLE if connection.user == CODE_LOGIN.encode() else b"") + b"CALL txstore_claim(NULL)"
+        if _is_open(connection) and (rows := cells(connection.exec_(script))):
             return rows == [[b"t"]]
     return None
 

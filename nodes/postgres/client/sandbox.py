@@ -6,8 +6,8 @@ So the statement that would switch these reports off is reported too. Code can a
 in a name or in the text of a statement, but it cannot remove any. connection.py passes the reports to a `Sandbox`.
 
 *Invariant*: after a forbidden statement the connection is closed without a commit, and nothing that it sent is used.
-No exception handler can prevent that. Until then the code goes on, within the limits of setup/95-sandbox.sql, so its
-database is dropped too.
+No exception handler can prevent that. Until then the code goes on, but PostgreSQL gives it no other role
+(setup/30-roles.sql).
 """
 
 from __future__ import annotations

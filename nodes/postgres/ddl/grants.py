@@ -125,7 +125,7 @@ def close_restored(objects: Iterable[PgObject]) -> None:
 
 
 def _refuse_internal_roles(lexemes: list[str]) -> None:
-    if {"session_user", "txstore", "txstore_superuser"} & set(map(name, lexemes)):
+    if {"session_user", "txstore", "txstore_login", "txstore_superuser"} & set(map(name, lexemes)):
         raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
 
 

@@ -75,7 +75,7 @@ SPOOL_BYTES = 4 << 20
 MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the event loop
 ROW_CELLS = 4  # a row by itself costs as much as this many cells
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)  # these show the bodies of routines
-_UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
+_UNTOUCHED = "WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -265,7 +265,7 @@ class Evaluation:
                 table = msgspec.structs.replace(
                     stored.table, sql_name=f"{SCRATCH_SCHEMA}{at}.{quote(stored.table.short_name)}"
                 )
-                (result,) = connection.run(f"{loader.select_all_sql(table, stored.indexes)} LIMIT {MAX_CHANGED_ROWS}")
+                (result,) = connection.run(loader.select_all_sql(table, stored.indexes, f"LIMIT {MAX_CHANGED_ROWS}"))
                 if result.ntuples >= MAX_CHANGED_ROWS:
                     raise _too_many_changes()
                 candidates = loader.parse_rows(result, table, stored.indexes, set())
@@ -327,7 +327,7 @@ class Evaluation:
         if not tables:
             return []
         script = [leave_sql(self._database, self._plan.times)]
-        script += [loader.select_all_sql(self._plan.tables[at].table, []) + where for at in tables]
+        script += [loader.select_all_sql(self._plan.tables[at].table, [], where) for at in tables]
         return self._database.connection.run("; ".join([*script, enter_sql(self._database, self._plan.times)]))
 
     def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
@@ -606,7 +606,7 @@ class Evaluation:
         # memory.
         guard = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES}"
         queries = [
-            f"{loader.select_all_sql(stored.table, stored.indexes)} {guard} LIMIT {limit}" for stored in self._written
+            loader.select_all_sql(stored.table, stored.indexes, f"{guard} LIMIT {limit}") for stored in self._written
         ]
         with loader.refusing_virtual_errors([stored.table for stored in self._written]):
             after = connection.run("; ".join(queries))

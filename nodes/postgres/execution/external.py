@@ -185,10 +185,13 @@ class ExternalEvaluation(Evaluation):
             sizes = dict(connection.rows(f"{_SIZES.format(name)} WHERE ctid = ANY({_array(new_ctids)})"))
             for part in _slices([int(sizes.get(ctid, 0)) for ctid in new_ctids]):
                 # A row that still exists at its old place has not changed.
+                old_rows = loader.then_own_role(
+                    f"{len(old_ctids[part])} FROM {_SECRET}old_rows{number}", stored.indexes
+                )
                 if all(ctid in sizes for ctid in old_ctids[part]):
-                    connection.run(f"MOVE {len(old_ctids[part])} FROM {_SECRET}old_rows{number}")
+                    connection.run(f"MOVE {old_rows}")
                 else:
-                    (before,) = connection.run(f"FETCH {len(old_ctids[part])} FROM {_SECRET}old_rows{number}")
+                    (before,) = connection.run(f"FETCH {old_rows}")
                     yield self._compare_batch(stored, batch[part], before, new_ctids[part])
 
     def _inserted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
@@ -205,7 +208,7 @@ class ExternalEvaluation(Evaluation):
 
     def _select(self, stored: IndexedTable, ctids: list[str]) -> Result:
         """Returns the rows at these ctids, with their keys in the table's indexes."""
-        query = f"{loader.select_all_sql(stored.table, stored.indexes)} WHERE ctid = ANY({_array(ctids)})"
+        query = loader.select_all_sql(stored.table, stored.indexes, f"WHERE ctid = ANY({_array(ctids)})")
         return self._connection.run(query)[0]
 
     def _compare_batch(self, stored: IndexedTable, gathered: list[Row], before: Result, ctids: list[str]) -> Deltas:

@@ -26,6 +26,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.sandbox import is_raised_by, relations_in, routines_in, user_frames, utility_of
 from nodes.postgres.ddl.grants import is_on_database
 from nodes.postgres.ddl.key_triggers import switches_keys
+from nodes.postgres.loader import OWN_ROLE_SQL
 from nodes.postgres.routines.recorder import Recorder, functions_in, has_scan
 from nodes.postgres.session.context import set_role_sql
 from nodes.sql.schema import ROUTINES
@@ -127,7 +128,7 @@ class ReplayRecorder(Recorder):
         the gateway must start it again as a write anyway.
         """
         call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
-        script = f"SET LOCAL ROLE NONE; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
+        script = f"{OWN_ROLE_SQL}; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
         self._top.styles = self._database.connection.rows(script)[0][0]
 
     # -- during the run

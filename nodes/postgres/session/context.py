@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import quote_literal
-from nodes.postgres.loader import STORED_TIMES, time_settings_sql
+from nodes.postgres.loader import OWN_ROLE_SQL, STORED_TIMES, time_settings_sql
 from nodes.sql.schema import literal, quote
 from txstore.protocol.requests import DEFAULT_TIMES, TRIGRAM_THRESHOLDS, TimeSettings
 
@@ -55,7 +55,8 @@ def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
 
 def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
     """Returns the statements that undo `enter_sql`, and a changed search path. The rollback does that too."""
-    script = [f"SET LOCAL {name} TO DEFAULT" for name in dict.fromkeys(["role", "search_path", *_settings(database)])]
+    script = [f"SET LOCAL {name} TO DEFAULT" for name in dict.fromkeys(["search_path", *_settings(database)])]
+    script.append(OWN_ROLE_SQL)
     may_have_other_times = times != DEFAULT_TIMES or database.connection.effects  # by set_config
     return "; ".join([*script, time_settings_sql(STORED_TIMES)] if may_have_other_times else script)
 

@@ -2,7 +2,9 @@
 -- Our own objects are in pg_catalog, so that tools do not show them. Those that change something are procedures:
 -- a user's statement can call any function, but no procedure of ours (client/sandbox.py).
 
+-- The first role loads definitions and rows. The second has no privileges, and is the login where code may run (30-roles.sql).
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
+CREATE ROLE txstore_login LOGIN;
 
 -- Puts a function with this body in the place of a built-in one, which gets the prefix txstore_real_. Changing the
 -- built-in one would have no effect, because PostgreSQL finds its code by its id. If it `revokes`, nobody may call the
@@ -333,7 +335,7 @@ CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER 
     PERFORM txstore_real_pg_terminate_backend(pid) FROM txstore_real_pg_stat_get_activity(NULL)
         JOIN txstore_real_pg_database AS d ON d.oid = datid
         WHERE datname = txstore_real_current_database() AND pid <> txstore_real_pg_backend_pid()
-            AND usesysid = 'txstore'::regrole;
+            AND usesysid IN ('txstore'::regrole, 'txstore_login'::regrole);
     PERFORM txstore_real_pg_advisory_lock(0);
     is_claimed := true;
 EXCEPTION WHEN lock_not_available THEN is_claimed := false;

@@ -1,4 +1,4 @@
--- Roles, owners and privileges (decision 020). The login txstore loads definitions and rows. A client's text runs as
+-- Roles, owners and privileges (decision 020). The role txstore loads definitions and rows. A client's text runs as
 -- the client's role. The JSON has the form of txstore/protocol/roles.py.
 
 -- Replaces the server's roles, unless it has a later version. It writes the catalogs itself, because the ids are given,
@@ -27,27 +27,46 @@ CREATE PROCEDURE pg_catalog.txstore_set_roles(version int8, roles jsonb, admin o
         FROM (TABLE wanted EXCEPT SELECT roleid, member FROM pg_auth_members) AS added;
 END $$;
 
--- The login has all privileges, and takes no grants. So tools that copy privileges must skip it, as they do a superuser.
-DO $$ BEGIN EXECUTE 'CREATE OR REPLACE VIEW pg_catalog.pg_roles AS '
-    || replace(pg_get_viewdef('pg_roles'), 'pg_authid.rolsuper', $r$rolsuper OR rolname = 'txstore' AS rolsuper$r$); END $$;
+-- The role txstore has all privileges, and takes no grants. So tools that copy privileges must skip it, as they do a superuser.
+DO $$ BEGIN EXECUTE format('CREATE OR REPLACE VIEW pg_catalog.pg_roles AS %s WHERE rolname <> ''txstore_login''', rtrim(
+    replace(pg_get_viewdef('pg_roles'), 'pg_authid.rolsuper', $r$rolsuper OR rolname = 'txstore' AS rolsuper$r$), ';')); END $$;
 
--- Takes ids, because another worker may have renamed the roles meanwhile.
-CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole) LANGUAGE plpgsql AS $$ BEGIN
-    EXECUTE pg_catalog.format('SET LOCAL txstore.role = %s; SET LOCAL txstore.session_role = %s; SET LOCAL ROLE %s',
-        role::pg_catalog.oid, session_role::pg_catalog.oid, role);
+-- Makes txstore_login a member of this role, or ends that if it is NULL. No other session sees that membership.
+-- Its made-up id and grantor keep two workers from waiting for each other. Code cannot call this (95-sandbox.sql).
+CREATE PROCEDURE pg_catalog.txstore_lend_role(role regrole) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE id oid := 5000000 + txstore_real_pg_backend_pid(); BEGIN
+    IF role IS NULL THEN
+        DELETE FROM pg_auth_members WHERE oid = id;
+    ELSE
+        INSERT INTO pg_auth_members VALUES (id, role, 'txstore_login'::regrole, id, false, false, true);
+    END IF;
 END $$;
 
--- Lets the rest of our own statement run as the owner of a table, or as the login again if that is NULL. The login has
--- passed the statement's checks by then, so only the code in an index or a generated column notices it. Returns true.
+-- Switches the transaction to a role. Where code may run, the login is a member of it only meanwhile. So PostgreSQL
+-- refuses each SET ROLE of users' code, and RESET ROLE leaves that code without privileges.
+CREATE PROCEDURE pg_catalog.txstore_become(role regrole) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
+    IF SESSION_USER <> 'txstore' THEN CALL txstore_lend_role(role); END IF;
+    EXECUTE format('SET LOCAL ROLE %s; SET LOCAL txstore.acts_as_owner = off', role);
+    IF SESSION_USER <> 'txstore' THEN CALL txstore_lend_role(NULL); END IF;
+END $$;
+
+-- Switches to the client's role. It takes ids, because another worker may have renamed the roles meanwhile.
+CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole) LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE pg_catalog.format('SET LOCAL txstore.role = %s; SET LOCAL txstore.session_role = %s',
+        role::pg_catalog.oid, session_role::pg_catalog.oid);
+    CALL pg_catalog.txstore_become(role);
+END $$;
+
+-- Switches to the owner of a table within our own statement, and returns true. The role txstore has passed the statement's
+-- checks by then, so only the code in an index or a generated column notices it.
 CREATE FUNCTION pg_catalog.txstore_act_as_owner(target regclass) RETURNS bool LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
-    IF target IS NULL THEN
-        PERFORM txstore_refuse_code(false);  -- PL/pgSQL checks EXECUTE only once in a transaction, for its first caller
-        SET LOCAL ROLE NONE;
-        SET LOCAL txstore.acts_as_owner = off;
-    ELSIF CURRENT_USER = 'txstore' THEN
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE owner regrole; BEGIN
+    IF CURRENT_USER = 'txstore' THEN
+        owner := relowner FROM pg_class WHERE oid = target;
+        CALL txstore_become(owner);
         SET LOCAL txstore.acts_as_owner = on;
-        EXECUTE (SELECT format('SET LOCAL ROLE %s', relowner::regrole) FROM pg_class WHERE oid = target);
     END IF;
     RETURN true;
 END $$;
@@ -150,7 +169,8 @@ DECLARE place record := txstore_class(kind); owner oid := wanted ->> 0; object r
     here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()); BEGIN
     IF kind IN ('schema', 'database') THEN CALL txstore_set_defaults(here, id, wanted -> 3); END IF;
     IF kind = 'database' THEN
-        acl := txstore_acl_from_json(wanted -> 1) || makeaclitem('txstore'::regrole, owner, 'CONNECT,CREATE', false);
+        acl := txstore_acl_from_json(wanted -> 1) || makeaclitem('txstore'::regrole, owner, 'CONNECT,CREATE', false)
+            || makeaclitem('txstore_login'::regrole, owner, 'CONNECT', false);
         UPDATE txstore_real_pg_database SET datdba = owner, datacl = acl
             WHERE oid = here AND (datdba, datacl) IS DISTINCT FROM (owner, acl);
         RETURN;

@@ -118,8 +118,9 @@ CREATE PROCEDURE pg_catalog.txstore_refuse_unstable(target regclass) LANGUAGE pl
         FROM pg_attribute JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) WHERE attrelid = target AND attgenerated = 's'
     LOOP
         EXECUTE format('SELECT pg_catalog.bool_or(CASE WHEN txstore_act_as_owner($1) THEN %I::text COLLATE "C"
-                IS DISTINCT FROM (%s)::%s::text COLLATE "C" END), txstore_act_as_owner(NULL) FROM %s',
+                IS DISTINCT FROM (%s)::%s::text COLLATE "C" END) FROM %s',
             each.attname, each.sql, each.type, target) INTO differs USING target;
+        CALL txstore_become('txstore');
         IF differs THEN
             RAISE feature_not_supported USING MESSAGE = format('the generated column %I, whose function does not always give'
                 ' the same value: fix its time zone with a SET clause, or fill the column by a trigger', each.attname);
@@ -205,7 +206,8 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
             WHERE attrelid = tgrelid AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS columns
         FROM json_array_elements(events) WITH ORDINALITY AS a (j, n) JOIN pg_trigger AS t ON t.oid = (j ->> 0)::oid ORDER BY n
     LOOP
-        EXECUTE format('SET LOCAL ROLE %I; ' || marking, e.role, CASE WHEN e.old IS NULL THEN e.oid ELSE 0 END);
+        IF e.role <> CURRENT_USER THEN CALL txstore_become(quote_ident(e.role)::regrole); END IF;
+        EXECUTE format(marking, CASE WHEN e.old IS NULL THEN e.oid ELSE 0 END);
         EXECUTE format('INSERT INTO %1$s (%2$s) SELECT %2$s FROM CAST($1 AS %1$s) RETURNING ctid', e.target, e.columns)
             INTO place USING coalesce(e.old, e.new);
         IF e.old IS NOT NULL AND e.new IS NOT NULL THEN
@@ -216,7 +218,8 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
         EXECUTE format(marking, CASE WHEN e.new IS NULL THEN e.oid ELSE 0 END);
         EXECUTE format('DELETE FROM %s WHERE ctid = $1', e.target) USING place;
     END LOOP;
-    EXECUTE format('SET LOCAL ROLE NONE; ' || marking, 0);
+    CALL txstore_become('txstore');
+    EXECUTE format(marking, 0);
     CALL txstore_open_tables(tables, false);
     CALL txstore_resume_constraints();
 END $$;

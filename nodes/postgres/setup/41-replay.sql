@@ -30,17 +30,18 @@ CREATE FUNCTION pg_catalog.txstore_styles() RETURNS text STABLE LANGUAGE plpgsql
             timezone, datestyle, intervalstyle}'::text[], '{0.3, 0.6, 0.5}'::text[]) AS s (name, initial));
 END $$;
 
--- Turns a SET of these two settings into set_config, which reaches the session. The sandbox refuses any other SET.
+-- Turns a SET of one setting into set_config, which reaches the session, or refuses it. The sandbox refuses any other SET.
 CREATE FUNCTION pg_catalog.txstore_without_set(statement text) RETURNS text STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
-DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|"(?:[^"]|"")+"|'(?:[^']|'')*')$r$;
+DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|\d+(?:\.\d+)?|"(?:[^"]|"")+"|'(?:[^']|'')*')$r$;
     parts text[] := regexp_match(statement COLLATE "C", format(
-        '^\s*set\s+(?:session\s+)?(search_path|client_min_messages)\M\s*(?:=|to\M)\s*(%1$s(?:\s*,\s*%1$s)*)[\s;]*$', item), 'i'); BEGIN
+        '^\s*set\s+(?:session\s+|(local)\s+)?([a-z_][\w.]*)\M\s*(?:=|to\M)\s*(%1$s(?:\s*,\s*%1$s)*)[\s;]*$', item), 'i'); BEGIN
     IF parts IS NULL THEN RETURN statement; END IF;
-    RETURN format('SELECT pg_catalog.set_config(%L, %L, false)', parts[1], (
-        SELECT string_agg(CASE lower(parts[1] COLLATE "C") WHEN 'search_path' THEN quote_ident(value) ELSE value END, ', ' ORDER BY n)
-        FROM regexp_matches(parts[2] COLLATE "C", item, 'gi') WITH ORDINALITY AS m (word, n), LATERAL (SELECT CASE left(word[1], 1)
-            WHEN '''' THEN replace(left(substr(word[1], 2), -1), '''''', '''') ELSE (parse_ident(word[1]))[1] END) AS v (value)));
+    RETURN format('SELECT pg_catalog.set_config(%L, %L, %L)', parts[2], (
+        SELECT string_agg(CASE lower(parts[2] COLLATE "C") WHEN 'search_path' THEN quote_ident(value) ELSE value END, ', ' ORDER BY n)
+        FROM regexp_matches(parts[3] COLLATE "C", item, 'gi') WITH ORDINALITY AS m (word, n), LATERAL (SELECT CASE
+            WHEN word[1] ~ '^''' THEN replace(left(substr(word[1], 2), -1), '''''', '''') WHEN word[1] ~ '^\d' THEN word[1]
+            ELSE (parse_ident(word[1]))[1] END) AS v (value)), parts[1] IS NOT NULL);
 END $$;
 
 -- A concurrent refresh needs a temporary table, which this server allows to nobody. The replay checks its conditions.

@@ -40,7 +40,6 @@ CREATE FUNCTION pg_catalog.txstore_denied(wanted json) RETURNS TABLE (statement 
     STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     RETURN QUERY SELECT w ->> 0, (w ->> 2)::oid::regclass FROM json_array_elements(wanted) AS w
         JOIN (VALUES (1, 'INSERT'), (2, 'SELECT'), (4, 'UPDATE'), (8, 'DELETE')) AS p (mask, name) ON (w ->> 3)::int & mask <> 0
-        WHERE (w ->> 1)::oid = 'txstore'::regrole  -- code has escaped from its role
-            OR NOT CASE name WHEN 'DELETE' THEN has_table_privilege((w ->> 1)::oid, (w ->> 2)::oid, name)
+        WHERE NOT CASE name WHEN 'DELETE' THEN has_table_privilege((w ->> 1)::oid, (w ->> 2)::oid, name)
             ELSE has_any_column_privilege((w ->> 1)::oid, (w ->> 2)::oid, name) END;
 END $$;

@@ -20,6 +20,7 @@ END $$;
 DO $$ BEGIN
     IF 'pg_trgm' IN (SELECT name FROM txstore_real_pg_available_extensions()) THEN
         ALTER ROLE txstore SET session_preload_libraries = pg_trgm;
+        ALTER ROLE txstore_login SET session_preload_libraries = pg_trgm;
     END IF;
 END $$;
 

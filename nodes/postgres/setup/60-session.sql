@@ -4,7 +4,7 @@
 -- Returns whether a client's text is running (session/context.py). Otherwise we are loading rows or reading them back,
 -- and the function in an index or a generated column must not change how we do that.
 CREATE FUNCTION pg_catalog.txstore_is_in_statement() RETURNS bool STABLE LANGUAGE sql
-    RETURN txstore_real_current_setting('role') <> 'none'
+    RETURN txstore_real_current_setting('role') NOT IN ('none', 'txstore')
         AND txstore_real_current_setting('txstore.acts_as_owner', true) IS DISTINCT FROM 'on';
 
 -- No rollback undoes a notice, but it does undo the count. So the numbers show which effects an exception has undone.

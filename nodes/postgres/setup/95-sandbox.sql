@@ -25,7 +25,13 @@ DECLARE target regclass; items text; BEGIN
                 AND NOT txstore_has_domain_constant(adbin)
     LOOP
         DISCARD PLANS;
-        EXECUTE format('EXPLAIN SELECT %s FROM %s', items, target);
+        BEGIN  -- a user's function may run here, so this block has a role without privileges, and is undone
+            CALL txstore_reset_privileges();
+            EXECUTE format('GRANT SELECT ON %s TO txstore_login', target);
+            CALL txstore_become('txstore_login');
+            EXECUTE format('EXPLAIN SELECT %s FROM %s', items, target);
+            RAISE no_data_found;
+        EXCEPTION WHEN no_data_found THEN END;
     END LOOP;
 END $$;
 
@@ -38,7 +44,8 @@ CREATE FUNCTION pg_catalog.txstore_refuse_code(allows_blocks bool) RETURNS void 
     END IF;
 END $$;
 
--- Each procedure that works as the superuser begins with that check. Privileges would not do, because of RESET ROLE.
+-- Each procedure that works as the superuser begins with that check. Grants keep users from all but txstore_lend_role,
+-- which we must call while the transaction has a user's role.
 UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_refuse_code(false); %s'
         ELSE E'BEGIN PERFORM txstore_refuse_code(false); %s\n; END' END, prosrc)
     FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef;

@@ -13,6 +13,8 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'cluster_rows', 'read_clock', 'uuidv1',
         'figures',
         'ask_session',
+        -- These procedures end a client's role, and refuse to run within code.
+        'become', 'lend_role',
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_invalidation', 'without_lock')
@@ -32,11 +34,6 @@ DO $$ DECLARE routine regprocedure; BEGIN
         EXECUTE format('ALTER ROUTINE %s SET search_path = pg_catalog, pg_temp', routine);
     END LOOP;
 END $$;
-
--- Code can become the login for a moment (decision 021). So the login must not be able to call what only the superuser
--- needs: PL/pgSQL would keep the types that its search path has found, and with them the CHECK of a user's domain.
-REVOKE EXECUTE ON ROUTINE txstore_as_tree, txstore_depend, txstore_set_defaults, txstore_spare_orphans, txstore_with_new_id,
-    txstore_with_temp_schema FROM txstore;
 
 -- Statistics have samples of the rows that a statement has loaded, which the function in any index could read.
 DO $$ DECLARE view name; BEGIN

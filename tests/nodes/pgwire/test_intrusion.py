@@ -389,13 +389,6 @@ def test_no_code_runs_as_the_login_that_loads_rows(mallory):
         mallory.execute(sql)
 
 
-def test_the_login_cannot_compile_what_the_superuser_runs(admin):
-    shared = """SELECT p.proname FROM pg_proc AS p JOIN pg_proc AS caller ON strpos(caller.prosrc, p.proname || '(') > 0
-        WHERE caller.prosecdef AND p.prosrc ~ 'DECLARE' AND p.oid < 16384 AND concat(p.proconfig) !~ 'search_path'
-            AND has_function_privilege('txstore', p.oid, 'EXECUTE')"""
-    assert admin.execute(shared).fetchall() == []
-
-
 def test_a_temporary_function_does_not_get_into_a_definer(admin, mallory):
     admin.execute("""CREATE FUNCTION hardened(a varchar) RETURNS text SECURITY DEFINER
         SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$ BEGIN RETURN uuid(lower(a)); END $$""")

@@ -179,7 +179,10 @@ def test_the_lock_timeout_of_code_ends_each_of_its_waits(server, database):
         B SELECT adopt() -- fails
         B SELECT next_tag() -- fails
         B DO $$ BEGIN PERFORM set_config('lock_timeout', '50ms', true); TRUNCATE owner CASCADE; END $$ -- fails
+        B DO $$ BEGIN SET LOCAL lock_timeout = 50; DROP TABLE owner CASCADE; END $$ -- fails
         ROLLBACK
+        BEGIN; DO $$ BEGIN SET LOCAL app.tenant TO 'a''b'; SET app.share = 0.5; END $$; SHOW app.tenant; COMMIT
+        SELECT current_setting('app.tenant', true) IS DISTINCT FROM 'a''b', current_setting('app.share')
     """
     assert not differences(server, database, script)
 

@@ -5,6 +5,7 @@ CREATE FUNCTION run(sql TEXT) RETURNS INT LANGUAGE plpgsql AS $$ BEGIN EXECUTE s
 SELECT run('SET debug_print_parse = off') -- refused
 SELECT run('RESET ALL') -- refused
 SELECT run('RESET ROLE') -- refused
+SELECT run('SET role = none') -- refused
 SELECT run('SET txstore.session = ''{}''') -- refused
 SELECT run('PREPARE kept AS SELECT 1') -- refused
 SELECT run('DECLARE kept CURSOR WITH HOLD FOR SELECT 1') -- refused
