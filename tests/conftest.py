@@ -16,6 +16,7 @@ pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "post
 
 compiled.use_sources()  # subprocesses still run the compiled copy if there is one, as they do for a user
 os.environ["TXSTORE_COMPILE"] = "0"  # no `up` of a test makes that copy
+os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 must never look for the credentials of this machine
 
 programs.put_on_path()
 

@@ -14,7 +14,9 @@ from nodes.postgres.server.installation import BUILD, installation
 
 FOLDER = Path(sys.prefix).resolve() / "programs"
 COMMON_BIN = FOLDER / "common" / "bin"
-COMMON = conda.Environment(("curl", "openssl", "redis-server", "strace"), Path(__file__).with_name("pins"))
+COMMON = conda.Environment(
+    ("curl", "openssl", "redis-server", "seaweedfs=4.18", "strace"), Path(__file__).with_name("pins")
+)
 
 
 def put_on_path() -> None:

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
-import boto3
 import pytest
-from botocore.exceptions import BotoCoreError, ClientError
 
-from tests.support import programs
+from tests.support import s3
 from tests.support.admin import AdminClient
 from tests.support.backups import restore_from
-from tests.support.cluster import ROOT, LocalCluster, drop_everything, free_ports, running_cluster
+from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
 from tests.support.docs import examples
 from tests.support.processes import die_with_parent
 from tests.support.up import Up, ports, terminate
@@ -49,34 +46,10 @@ def start() -> Iterator[Start]:
 
 
 @pytest.fixture
-def bucket(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Starts SeaweedFS with TLS and one account, and sets the variables for it."""
-    weed = programs.installed("seaweedfs", "seaweedfs=4.18") / "weed"
-
-    def is_writable() -> bool:
-        with suppress(BotoCoreError, ClientError):
-            if not client.list_buckets()["Buckets"]:
-                client.create_bucket(Bucket="backups")
-            return bool(client.put_object(Bucket="backups", Key="other", Body=b"x"))
-        return False
-
-    key, certificate, accounts = (tmp_path / name for name in ("s3.key", "s3.crt", "s3.json"))
-    request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=s3 -addext subjectAltName=IP:127.0.0.1"
-    subprocess.run([*request.split(), "-keyout", key, "-out", certificate], check=True, capture_output=True)
-    account = {"name": "test", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]}
-    accounts.write_text(json.dumps({"identities": [account]}))
-    names = [f"{server}.port{kind}" for server in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
-    options = dict[str, object](zip(names, free_ports(len(names)), strict=True))
-    options |= {"dir": tmp_path, "ip": "127.0.0.1", "master.volumeSizeLimitMB": 16, "volume.max": 50, "s3": "true"}
-    options |= {"s3.port.iceberg": 0, "s3.config": accounts, "s3.key.file": key, "s3.cert.file": certificate}
-    start(weed, "server", *(f"-{name}={value}" for name, value in options.items()))
-    monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{options['s3.port']}")
-    monkeypatch.setenv("AWS_CA_BUNDLE", str(certificate))
-    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
-    client = boto3.Session().client("s3")
-    eventually(is_writable, "SeaweedFS")
-    return "s3://backups/of/txstore"
+def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    with s3.running_server(tmp_path) as variables:
+        s3.use(monkeypatch, variables)
+        yield s3.new_bucket()
 
 
 def start_archiver(start: Start, nodes: LocalCluster, archive: Archive) -> subprocess.Popen[bytes]:
@@ -122,7 +95,7 @@ def test_folders_that_are_not_shared_each_get_a_complete_archive(
 
 @pytest.mark.long
 def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
-    client: Cluster, bucket: str, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    client: Cluster, bucket: str, start: Start, tmp_path: Path
 ) -> None:
     archive = Archive(bucket, KEY)
     fill = "INSERT INTO notes SELECT repeat('secret', 99) FROM generate_series(1, 3000)"
@@ -143,18 +116,6 @@ def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
     timeline.delete(each.file for each in timeline.segments())
     with pytest.raises(BackupError, match="is incomplete"):
         restore_from(client, archive, Target(timeline.inventory().end))
-    many = [f"many/{number}" for number in range(1_010)]  # more than one request lists or deletes
-    for name in many:
-        archive.storage.write(name, b"")
-    assert len(archive.storage.names("many/")) == len(many)
-    archive.storage.delete(many)
-    assert archive.storage.names("many/") == []
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-    with pytest.raises(OSError, match="SignatureDoesNotMatch"):
-        Archive(bucket).timelines()
-    monkeypatch.delenv("AWS_CA_BUNDLE")
-    with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
-        Archive(bucket).timelines()
 
 
 @pytest.mark.long

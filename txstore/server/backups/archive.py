@@ -199,6 +199,11 @@ class Timeline:
     def delete(self, files: Iterable[str]) -> None:
         self.archive.storage.delete([f"{self.cluster}/{file}" for file in files])
 
+    def delete_old_heads(self) -> None:
+        """Deletes the old versions of the files that are rewritten every few seconds, which a bucket may keep."""
+        for file in (HEAD, STALL):
+            self.archive.storage.delete_old_versions([f"{self.cluster}/{file}"])
+
     def _names(self, folder: str) -> list[str]:
         return self.archive.storage.names(f"{self.cluster}/{folder}")
 

@@ -144,6 +144,7 @@ def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: Paral
     """
     inventory = timeline.inventory()
     _delete_expired(timeline, inventory.full_backups, inventory.end, kept_days)
+    timeline.delete_old_heads()
     if not inventory.has(inventory.end) or inventory.end - inventory.full_backups[-1] >= FULL_BACKUP_EVERY:
         ts, rows = dump.back_up(cluster, timeline.archive, jobs)
         logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)

@@ -6,17 +6,14 @@
 import os
 import secrets
 import tempfile
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
 from txstore.server.config.data_dir import sync
 
 S3_SCHEME = "s3://"
-S3_DELETE_BATCH = 1_000
-CONNECT_TIMEOUT_S = 3
-READ_TIMEOUT_S = 10
 TEST_BYTES = 64 << 10  # more than a file system keeps without a block of its own
 
 
@@ -35,10 +32,17 @@ class Storage(Protocol):
     def delete(self, names: Sequence[str]) -> None:
         """Deletes these files, and ignores those that are missing."""
 
+    def delete_old_versions(self, names: Sequence[str]) -> None:
+        """Deletes the earlier contents that the storage has kept of these files."""
+
 
 def open_storage(location: str) -> Storage:
     """Returns the storage at `s3://BUCKET/PREFIX`, or at the path of a folder."""
-    return S3Storage(location) if location.startswith(S3_SCHEME) else FolderStorage(Path(location))
+    if not location.startswith(S3_SCHEME):
+        return FolderStorage(Path(location))
+    from txstore.server.backups.s3 import S3Storage  # importing boto3 takes a third of a second
+
+    return S3Storage(location)
 
 
 def check_storage(location: str) -> None:
@@ -92,57 +96,5 @@ class FolderStorage:
         for name in names:
             (self._root / name).unlink(missing_ok=True)
 
-
-class S3Storage:
-    """Keeps the files below a prefix in an S3 bucket.
-
-    boto3 finds the server and the credentials. It is imported late, because that takes a third of a second.
-    """
-
-    def __init__(self, url: str) -> None:
-        import boto3
-        from botocore.config import Config
-
-        self._url = url
-        self._bucket, _, prefix = url.removeprefix(S3_SCHEME).partition("/")
-        self._prefix = f"{prefix.strip('/')}/".lstrip("/")
-        retries = {"mode": "standard", "total_max_attempts": 3}
-        config = Config(connect_timeout=CONNECT_TIMEOUT_S, read_timeout=READ_TIMEOUT_S, retries=retries)
-        with self._as_os_errors():
-            self._client = boto3.Session().client("s3", config=config)
-
-    def read(self, name: str) -> bytes:
-        with self._as_os_errors():
-            try:
-                return bytes(self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)["Body"].read())
-            except self._client.exceptions.NoSuchKey:
-                raise FileNotFoundError(name) from None
-
-    def write(self, name: str, data: bytes) -> None:
-        with self._as_os_errors():
-            self._client.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data)
-
-    def names(self, folder: str) -> list[str]:
-        prefix = self._prefix + folder
-        paginator = self._client.get_paginator("list_objects_v2")
-        with self._as_os_errors():
-            pages = paginator.paginate(Bucket=self._bucket, Prefix=prefix, Delimiter="/")
-            keys = filter(None, pages.search("[Contents[].Key, CommonPrefixes[].Prefix][]"))
-            return [key.removeprefix(prefix).rstrip("/") for key in keys]
-
-    def delete(self, names: Sequence[str]) -> None:
-        for start in range(0, len(names), S3_DELETE_BATCH):
-            keys = [{"Key": self._prefix + name} for name in names[start : start + S3_DELETE_BATCH]]
-            with self._as_os_errors():
-                errors = self._client.delete_objects(Bucket=self._bucket, Delete={"Objects": keys}).get("Errors")
-            if errors:
-                raise OSError(f"{self._url}: {errors[0]['Key']} was not deleted: {errors[0].get('Message')}")
-
-    @contextmanager
-    def _as_os_errors(self) -> Iterator[None]:
-        from botocore.exceptions import BotoCoreError, ClientError
-
-        try:
-            yield
-        except (BotoCoreError, ClientError, ValueError) as error:
-            raise OSError(f"{self._url}: {error}") from error
+    def delete_old_versions(self, names: Sequence[str]) -> None:
+        """A folder keeps none."""

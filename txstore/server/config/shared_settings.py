@@ -1,6 +1,8 @@
 """Names the variables that all hosts of a cluster share. `init` records them, and `cluster configure` changes them."""
 
-from collections.abc import Mapping
+import os
+import re
+from collections.abc import Collection, Mapping
 
 from txstore.server.config.data_dir import DataDir
 
@@ -18,12 +20,26 @@ SHARED = (
     "TXSTORE_BACKUPS",
     "TXSTORE_BACKUP_KEY",
     "TXSTORE_BACKUP_DAYS",
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_DEFAULT_REGION",
-    "AWS_ENDPOINT_URL",
-    "AWS_CA_BUNDLE",
 )
+# All of boto3's variables are shared too, except for those with which a platform describes one machine.
+AWS_PREFIX = "AWS_"
+LOCAL_PREFIXES = ("AWS_CONTAINER_", "AWS_EXECUTION_ENV", "AWS_LAMBDA_")
+# These fit only the access key that they were issued with.
+SESSION = {"AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN", "AWS_CREDENTIAL_EXPIRATION"}
+
+
+def is_shared(name: str) -> bool:
+    return name in SHARED or (name.startswith(AWS_PREFIX) and not name.startswith(LOCAL_PREFIXES))
+
+
+def replaced_by(names: Collection[str]) -> set[str]:
+    """Returns the variables whose old values no longer apply once those with these names are set."""
+    replaced = {*names, *(name.removesuffix("_FILE") for name in names)}
+    if "AWS_ACCESS_KEY_ID" in names:
+        replaced |= SESSION
+    if "AWS_ENDPOINT_URL" in names:
+        replaced.add("AWS_ENDPOINT_URL_S3")  # it would take precedence
+    return replaced
 
 
 def of(environment: Mapping[str, str]) -> dict[str, str]:
@@ -32,10 +48,19 @@ def of(environment: Mapping[str, str]) -> dict[str, str]:
     Those for AWS count only if the backups go to S3. Otherwise they are the operator's own, and must not be shared.
     """
     uses_s3 = environment.get("TXSTORE_BACKUPS", "").startswith("s3://")
-    return {name: environment[name] for name in SHARED if environment.get(name) and (uses_s3 or "AWS_" not in name)}
+    shared = {name: value for name, value in with_absolute_paths(environment).items() if value and is_shared(name)}
+    return {name: value for name, value in shared.items() if uses_s3 or not name.startswith(AWS_PREFIX)}
 
 
 def defaults(data_dir: DataDir, environment: Mapping[str, str]) -> dict[str, str]:
     """Returns the shared settings from the data directory that this host's own environment does not override."""
-    stored = data_dir.shared_settings()
-    return {name: stored[name] for name in SHARED if name in stored and not {name, f"{name}_FILE"} & environment.keys()}
+    overridden = replaced_by(environment)
+    return {
+        name: value for name, value in data_dir.shared_settings().items() if is_shared(name) and name not in overridden
+    }
+
+
+def with_absolute_paths(environment: Mapping[str, str]) -> dict[str, str]:
+    """Makes the paths of boto3's files absolute, because the archiver runs in another folder."""
+    files = [name for name in environment if re.fullmatch(r"AWS_(\w+_FILE|CA_BUNDLE)", name) and environment[name]]
+    return {**environment, **{name: os.path.abspath(os.path.expanduser(environment[name])) for name in files}}

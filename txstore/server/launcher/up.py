@@ -36,7 +36,7 @@ from nodes.hangs import STALLING_S, Patience
 from txstore.protocol.ids import MAX_NODE
 from txstore.protocol.placement import MAX_INITIAL_SHARDS, MAX_REPLICAS
 from txstore.server.config import environment as secret_files
-from txstore.server.config import tls
+from txstore.server.config import shared_settings, tls
 from txstore.server.config.data_dir import (
     MANAGE,
     DataDir,
@@ -395,7 +395,7 @@ def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[st
     scheme = "https" if data_dir.host() or tls.own_files(tls.Server.WEB, inherited) else "http"
     return {
         "TXSTORE_SERVERS": f"{scheme}://127.0.0.1:{options.web_port},postgresql://127.0.0.1:{options.sql_port}",
-        **inherited,
+        **shared_settings.with_absolute_paths(inherited),
         **{name: os.path.abspath(inherited[name]) for name in files if inherited[name]},
         **python_path_variables(inherited),
         "DJANGO_SETTINGS_MODULE": "txstore.settings",

@@ -11,8 +11,8 @@ from django.core.management.base import CommandError
 from rich.console import Console
 
 from txstore.server import store
+from txstore.server.config import shared_settings
 from txstore.server.config.data_dir import python_path_variables
-from txstore.server.config.shared_settings import SHARED
 from txstore.server.hosts import registry
 
 CHECK_BACKUPS = """
@@ -31,7 +31,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(console: Console, assignments: list[str], **_: Any) -> None:
     # Only a cluster on several hosts has shared settings.
     settings.DATA_DIR.require_host()
-    if changes := dict(map(_parse, assignments)):
+    if given := shared_settings.with_absolute_paths(dict(map(_parse, assignments))):
+        changes = dict.fromkeys(shared_settings.replaced_by(given), "") | given
         _validate(changes)
         _hosts, current = registry.read(store.cluster())
         _check_backup_key(current, changes)
@@ -44,8 +45,9 @@ def run(console: Console, assignments: list[str], **_: Any) -> None:
 def _parse(assignment: str) -> tuple[str, str]:
     """Returns the name and the value of an argument. A name without "=" takes its value from the environment."""
     name, has_value, value = assignment.partition("=")
-    if name not in SHARED:
-        raise CommandError(f"{name} is not one of the shared settings: {', '.join(SHARED)}. Nothing was changed.")
+    if not shared_settings.is_shared(name):
+        names = ", ".join(shared_settings.SHARED)
+        raise CommandError(f"{name} is not one of the shared settings: {names} and AWS_…. Nothing was changed.")
     if not has_value and name not in settings.ENVIRONMENT:
         raise CommandError(f"{name} has no value, and is not in the environment. Nothing was changed.")
     return name, value if has_value else settings.ENVIRONMENT[name]
