@@ -64,12 +64,12 @@ class LauncherProcess:
         return time.monotonic() - started
 
     def processes(self) -> dict[str, list[int]]:
-        """Returns the pids of each program: supervisor, n1 …, web, pgwire, worker and beat."""
+        """Returns the pids of each program: supervisor, n1 …, web, pgwire, backups, worker and beat."""
         supervisor = int(self.data_dir.pid_file.read_text())
         found = {"supervisor": [supervisor]}
         for child in psutil.Process(supervisor).children():
             command = " ".join(child.cmdline())
-            name = re.search(r"nodes/(n\d+)/config|txstore\.server\.(web|pgwire)|\b(worker|beat)\b", command)
+            name = re.search(r"nodes/(n\d+)/config|txstore\.server\.(web|pgwire|backups)|\b(worker|beat)\b", command)
             if name is None:
                 raise RuntimeError(f"up runs an unknown program: {command}")
             found[str(name[name.lastindex or 0])] = processes.process_tree(child.pid)

@@ -54,7 +54,9 @@ x-front: &front
   volumes: [&django-data "django-data:/var/lib/txstore-django"]
   environment: &front-environment
     # The archiver writes the backups, the worker checks them, and the web server shows them.
+    # By default they are in the volume django-data, and do not survive this machine.
     TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
+    TXSTORE_LOCAL_BACKUPS_MB: ${TXSTORE_LOCAL_BACKUPS_MB:-}
     TXSTORE_NODES_AT: *nodes-at
     TXSTORE_PUBLIC_URL: ${TXSTORE_PUBLIC_URL:-}
     TXSTORE_TRACE_URL: ${TXSTORE_TRACE_URL:-}
@@ -167,7 +169,7 @@ services:
     <<: *front
     command: [python, -m, txstore.server.backups]
     secrets: [cluster-secret, django-secret-key, broker-url]
-    volumes: ["backups:/var/lib/txstore"]
+    volumes: [*django-data, "backups:/var/lib/txstore"]
 
   redis:
     image: docker.io/library/redis:7-bookworm

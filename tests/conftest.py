@@ -11,6 +11,7 @@ from django.contrib.auth.hashers import PBKDF2PasswordHasher
 
 from nodes import compiled
 from tests.support import programs
+from txstore.server.config.environment import BackupConfig
 
 pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "postgres", "skips", "tiers")]
 
@@ -27,6 +28,9 @@ for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
 
 # A real hash takes half a second, and hundreds of tests create a user. `up` and the containers compute real ones.
 PBKDF2PasswordHasher.iterations = 1_000
+
+# The backups in the developer's own data directory must stay out of the tests.
+settings.BACKUPS = BackupConfig(is_off=True)
 
 # WhiteNoise would else list all static files for each of Django's test clients. Real web servers still do that.
 settings.WHITENOISE_AUTOREFRESH = True

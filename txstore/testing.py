@@ -33,6 +33,7 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
         inherited = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED + _FOR_DOWNLOADS}
         environment = {**inherited, **_import_path(), **TOPOLOGY, **ports, "TXSTORE_HOME": str(data_dir)}
         environment["TXSTORE_COMPILE"] = "0"  # mypyc needs minutes for the nodes' code, and would be cut short
+        environment["TXSTORE_BACKUPS"] = "off"
         command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]
         up = subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         # The callbacks run in reverse order: the process is told to end, and is then waited for.

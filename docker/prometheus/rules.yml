@@ -227,7 +227,7 @@ groups:
       severity: warning
     annotations:
       summary: 'Backup age: {{ $labels.subject }}'
-      description: Set TXSTORE_BACKUPS on every host. If it is set, the logs of the archivers say why they fail.
+      description: The page Backups shows the archive, and the logs of the archivers say why they fail.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#backup_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreBackupAge
@@ -238,7 +238,7 @@ groups:
       severity: critical
     annotations:
       summary: 'Backup age: {{ $labels.subject }}'
-      description: Set TXSTORE_BACKUPS on every host. If it is set, the logs of the archivers say why they fail.
+      description: The page Backups shows the archive, and the logs of the archivers say why they fail.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#backup_age'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreMoveFromPostgresql

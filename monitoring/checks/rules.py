@@ -481,11 +481,13 @@ class BackupStatus:
     """Describes the archive of the continuous backups, for the check BackupAge.
 
     `lag_s` is the age of the newest point that can be restored, or None without a full backup. `age_s` is the age of
-    the newest full backup. `hosts` counts the cluster's hosts.
+    the newest full backup. `note` tells the operator about the place or the key of the archive, and `is_at_risk` makes
+    that a warning.
     """
 
     is_enabled: bool = True
-    hosts: int = 0
+    note: str = ""
+    is_at_risk: bool = False
     lag_s: float | None = None
     age_s: float = 0.0
     error: str = ""
@@ -493,11 +495,11 @@ class BackupStatus:
 
 @dataclass(frozen=True, kw_only=True)
 class BackupAge(Check):
-    """Checks that a cluster on several hosts has backups, and that they keep up with the commits."""
+    """Checks that the backups keep up with the commits, and that neither they nor their key are lost with the hosts."""
 
     name = "backup_age"
     title = "Backup age"
-    advice = "Set TXSTORE_BACKUPS on every host. If it is set, the logs of the archivers say why they fail."
+    advice = "The page Backups shows the archive, and the logs of the archivers say why they fail."
     every_s = 10
     source = Source.BACKUPS
 
@@ -507,25 +509,19 @@ class BackupAge(Check):
     fail_hours: float = 50
 
     def evaluate(self, facts: BackupStatus, previous: SubjectStates) -> list[CheckSample]:
-        if not facts.is_enabled and facts.hosts > 1:
-            return [CheckSample(CLUSTER, HealthState.WARN, f"this cluster on {facts.hosts} hosts has no backups")]
+        risk = HealthState.WARN if facts.is_at_risk else HealthState.OK
         if not facts.is_enabled:
-            return [CheckSample(CLUSTER, HealthState.OK, "continuous backups are off")]
+            return [CheckSample(CLUSTER, risk, facts.note)]
         if facts.error:
             return [CheckSample(CLUSTER, HealthState.FAIL, facts.error)]
+        note = f"; {facts.note}" if facts.note else ""
         if facts.lag_s is None:
-            return [CheckSample(CLUSTER, HealthState.WARN, "there is no full backup yet")]
+            return [CheckSample(CLUSTER, HealthState.WARN, f"there is no full backup{note}")]
         hours = facts.age_s / 3_600
         states = level(facts.lag_s, self.warn_lag_s, self.fail_lag_s), level(hours, self.warn_hours, self.fail_hours)
+        state = max(risk, *states, key=(HealthState.OK, HealthState.WARN, HealthState.FAIL).index)
         message = f"the archive is {facts.lag_s:.0f} s behind, and its newest full backup is {hours:.1f} hours old"
-        return [
-            CheckSample(
-                CLUSTER,
-                max(states, key=(HealthState.OK, HealthState.WARN, HealthState.FAIL).index),
-                message,
-                round(facts.lag_s, 1),
-            )
-        ]
+        return [CheckSample(CLUSTER, state, message + note, round(facts.lag_s, 1))]
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,20 @@ from monitoring import collect
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.rules import BackupAge
 from tests.support.waiting import TIMEOUT_S
-from txstore.server.backups import status
-from txstore.server.backups.archive import HEAD, SECOND, Archive, Head, Range, Span, Timeline, time_text
+from txstore.server.backups import configured, status
+from txstore.server.backups.archive import (
+    FULL,
+    HEAD,
+    LOG,
+    SECOND,
+    Archive,
+    Head,
+    Range,
+    Segment,
+    Span,
+    Timeline,
+    time_text,
+)
 from txstore.server.config.data_dir import DataDir
 from txstore.server.config.environment import BackupConfig
 
@@ -35,6 +47,8 @@ def state():
 
 def write_head(timeline, full_hours, lag_hours, error=""):
     now, full, last = (int(time.time() - hours * HOUR_S) * SECOND for hours in (0, full_hours, lag_hours))
+    timeline.write_segment(Span(0, full), Segment([]))
+    timeline.write_segment(Span(full, last), Segment([]))
     timeline.write(HEAD, Head(Span(now, now), "b.example", [Range(full, last)], [full], error))
     return last
 
@@ -44,6 +58,27 @@ def test_only_a_cluster_on_several_hosts_needs_backups(settings, tmp_path, hosts
     settings.DATA_DIR = DataDir(tmp_path)
     settings.DATA_DIR.hosts_file.write_text(json.dumps([{"node": n, "address": f"h{n}"} for n in range(hosts)]))
     assert state() == expected
+
+
+def test_the_oldest_hosts_keep_local_backups_and_all_say_that_these_are_lost_with_them(timeline, settings, tmp_path):
+    settings.BACKUPS = BackupConfig()
+    settings.DATA_DIR = DataDir(tmp_path)
+    write_head(Timeline(Archive(configured.location()), timeline.cluster), 5, 0)
+    assert (state(), "do not survive this host" in collect.backups().note) == ("ok", True)
+    settings.DATA_DIR.hosts_file.write_text(json.dumps([{"node": n, "address": f"h{n}"} for n in range(2, 6)]))
+    for host in settings.DATA_DIR.hosts():
+        settings.HOST = host
+        assert (state(), bool(configured.location())) == ("warn", host.node < 5)
+    assert "only in the data directories of h2, h3, h4" in collect.backups().note
+
+
+@pytest.mark.parametrize("lost", [FULL, LOG])
+def test_the_page_offers_no_range_whose_files_are_lost(timeline, admin_client, monkeypatch, lost):
+    monkeypatch.setattr(status, "FRESH_S", HOUR_S if lost == FULL else -1)  # a running archiver lists the log itself
+    last = write_head(timeline, 5, 0)
+    timeline.delete(timeline.files([lost]).values())
+    assert time_text(last) not in admin_client.get("/admin/backups/").text
+    assert state() == ("warn" if lost == FULL else "ok")
 
 
 @pytest.mark.parametrize(
@@ -68,7 +103,7 @@ def test_the_page_shows_the_range_or_why_it_cannot(timeline, admin_client, setti
     assert time_text(last) in admin_client.get("/admin/backups/").text
     settings.BACKUPS = BackupConfig(timeline.archive.location, "k" * 32)
     assert "The archive cannot be read" in admin_client.get("/admin/backups/").text
-    settings.BACKUPS = BackupConfig()
+    settings.BACKUPS = BackupConfig(is_off=True)
     assert "TXSTORE_BACKUPS" in admin_client.get("/admin/backups/").text
 
 

@@ -49,6 +49,7 @@ class WebServer:
             "DJANGO_SETTINGS_MODULE": "tests.support.server_settings",
             "TXSTORE_HOME": str(cluster.directory),
             "TXSTORE_WEB_PORT": self.address.rpartition(":")[2],
+            "TXSTORE_BACKUPS": "off",  # there is no archiver
             **settings,
         }
         self._process: subprocess.Popen[bytes] | None = None

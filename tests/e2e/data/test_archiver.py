@@ -14,7 +14,7 @@ import pytest
 
 from tests.support import s3
 from tests.support.admin import AdminClient
-from tests.support.backups import restore_from
+from tests.support.backups import restore_from, start_log
 from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
 from tests.support.docs import examples
 from tests.support.processes import die_with_parent
@@ -22,7 +22,8 @@ from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.server.backups import dump, targets
-from txstore.server.backups.archive import Archive, BackupError, Timeline
+from txstore.server.backups.archive import HEAD, LOG, Archive, BackupError, Head, Timeline
+from txstore.server.backups.archiver import Archiver
 from txstore.server.backups.targets import Target
 from txstore.server.config.data_dir import DataDir
 
@@ -113,16 +114,67 @@ def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
     assert restore_from(client, archive).rows == 3_000
 
     (timeline,) = archive.timelines()
-    timeline.delete(each.file for each in timeline.segments())
+    timeline.delete(timeline.files([LOG]).values())
     with pytest.raises(BackupError, match="is incomplete"):
         restore_from(client, archive, Target(timeline.inventory().end))
+
+
+def test_a_lost_file_is_no_longer_offered_and_a_new_full_backup_follows(
+    client: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dump, "INLINE_BYTES", 0)
+    client.execute_many([(f"CREATE TABLE {name} AS SELECT 1 AS id", []) for name in ("intact", "hit")])
+    timeline, log = start_log(client, archive := Archive(str(tmp_path)))
+    inserted = client.execute_many([("INSERT INTO hit VALUES (2)", [])]).commit_ts
+    log.extend()
+    for file in tmp_path.glob("*/*/*"):
+        moved = file.rename(tmp_path / "moved")
+        assert not timeline.inventory().has(inserted), file
+        moved.rename(file)
+    max(tmp_path.glob("*/rows/*")).unlink()
+    with pytest.raises(BackupError, match="is incomplete"):
+        restore_from(client, archive, Target(inserted, table="hit"), "hit_copy")
+    assert restore_from(client, archive, Target(inserted, table="intact"), "intact_copy").rows == 1
+    Archiver(lambda: client, archive, 7, "test")._maintain(timeline, log)
+    log.extend()
+    before, after = timeline.read(HEAD, Head).ranges
+    assert before.last < inserted < after.first
+    assert restore_from(client, archive, Target(table="hit"), "hit_copy").rows == 2
+
+
+def test_by_default_a_dropped_table_comes_back_and_an_archive_that_is_too_small_keeps_what_it_has(
+    tmp_path: Path,
+) -> None:
+    text = "SELECT string_agg(md5(id || '.' || n), '') FROM generate_series(1, 60) n"
+    noise = f"SELECT ({text}) FROM generate_series(1, 1500) id"
+    data_dir = DataDir(tmp_path / "data")
+    variables = {**ports(), "TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_LOCAL_BACKUPS_MB": "1"}
+    up = Up(data_dir, "up", "--without-celery", **variables)
+    try:
+        up.wait_ready()
+        assert f"the backups are in {data_dir.local_backups}, and do not survive this host" in up.output()
+        with Cluster.connect(**data_dir.client_options(), timeout=TIMEOUT_S) as client:
+            client.execute("CREATE TABLE notes AS SELECT 7 AS id")
+            drop = client.execute_many([("DROP TABLE notes", [])]).id
+            command = [sys.executable, ROOT / "manage.py", "restore", "--before", drop, "--table=notes", "--as=notes"]
+            subprocess.run(command, env={**os.environ, "TXSTORE_HOME": str(data_dir.path)}, check=True)
+            assert client.query("TABLE notes")[:] == [[7]]
+
+            (timeline,) = (archive := Archive(str(data_dir.local_backups))).timelines()
+            first = timeline.full_backups()[0]
+            client.execute(f"CREATE TABLE noise AS {noise}")  # this is larger than the whole archive
+            eventually(lambda: "a full backup does not fit into the 1 MB" in timeline.read(HEAD, Head).error)
+            assert timeline.full_backups() == [first]
+            assert restore_from(client, archive, Target(before=drop, table="notes"), "again").rows == 1
+    finally:
+        terminate(up)
 
 
 @pytest.mark.long
 def test_the_commands_of_the_guide_run_and_the_admin_shows_the_range(tmp_path: Path) -> None:
     script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/backups.md", "sh"))
     data_dir = DataDir(tmp_path / "data")
-    variables = {**ports(), "TXSTORE_BACKUPS": str(tmp_path / "archive"), "TXSTORE_BACKUP_KEY": KEY}
+    variables = ports()
     up = Up(data_dir, **variables)
     try:
         up.wait_ready()

@@ -513,17 +513,17 @@ def test_retention_keeps_what_its_period_needs_and_a_failed_backup_leaves_nothin
     files = set(Path(archive.location).rglob("*"))
     with pytest.raises(BackupError, match="it has failed"):
         dump.back_up(source, archive, ParallelJobs(1, fail), keep=1)
-    archiver.maintain(source, timeline, 0, JOBS)
+    archiver.maintain(source, timeline.inventory(), 0, JOBS)
     assert set(Path(archive.location).rglob("*")) == files
     with monkeypatch.context() as patch:
         patch.setattr(archiver, "FULL_BACKUP_EVERY", 1)
-        archiver.maintain(source, timeline, 7, JOBS)
+        archiver.maintain(source, timeline.inventory(), 7, JOBS)
     run(source, "INSERT INTO notes VALUES (2)")
     log.extend()
     assert timeline.inventory().has(first)
     monkeypatch.setattr(archiver, "FULL_BACKUP_EVERY", 1)
     with pytest.raises(BackupError, match="it has failed"):  # as on a full disk, which needs the deletion most
-        archiver.maintain(source, timeline, 0, ParallelJobs(1, fail))
+        archiver.maintain(source, timeline.inventory(), 0, ParallelJobs(1, fail))
     assert [each.name for each in files if each.is_file()] == [HEAD]
     assert restore_from(source, archive, Target(table="notes"), "copy").rows == 2
 
@@ -588,7 +588,7 @@ def test_expired_history_leaves_a_gap_that_is_refused(archive: Archive, tmp_path
         log.extend()
         with pytest.raises(BackupError, match="has a gap"):
             restore_from(client, archive, Target(table="notes"), "copy")
-        archiver.maintain(client, timeline, 7, JOBS)
+        archiver.maintain(client, timeline.inventory(), 7, JOBS)
         log.on_listed(timeline.inventory())
         log.extend()
         assert len(timeline.read(HEAD, Head).ranges) == 2

@@ -3,17 +3,23 @@
 import base64
 import hashlib
 import http.server
+import io
 import threading
 
 import boto3
 import pytest
+from django.core.management import CommandError, call_command
 
 from tests.support import s3
 from tests.support.backups import JOBS, restore_from, start_log
-from txstore.server.backups import archiver, dump
+from tests.support.cluster import drop_everything
+from txstore.server import store
+from txstore.server.backups import archiver, dump, envelope, status
 from txstore.server.backups.archive import Archive
 from txstore.server.backups.storage import open_storage
 from txstore.server.backups.targets import Target
+from txstore.server.config.data_dir import DataDir, Host, Topology
+from txstore.server.config.environment import BackupConfig
 
 KEY = "0123456789abcdef" * 2
 
@@ -42,11 +48,69 @@ def test_a_versioned_bucket_keeps_no_expired_files_but_those_that_others_delete(
     log.extend()
     lost = bucket.put_object(Key=f"of/txstore/{timeline.cluster}/rows/lost", Body=b"x")
     lost.delete()
-    archiver.maintain(client, timeline, 0, JOBS)
+    archiver.maintain(client, timeline.inventory(), 0, JOBS)
     current = [each.key for each in bucket.objects.all()]
     assert sorted(each.key for each in bucket.object_versions.all()) == sorted([*current, lost.key, lost.key])
     assert len(timeline.full_backups()) == 1
     assert restore_from(client, archive, Target(table="versioned"), "versioned_copy").rows == 3
+
+
+@pytest.fixture
+def command(client, settings, tmp_path, monkeypatch, db):
+    """Returns a function that runs a command in a new data directory, and returns its warnings."""
+
+    def run(*arguments):
+        call_command(*arguments, stdout=io.StringIO(), stderr=(warnings := io.StringIO()))
+        return warnings.getvalue()
+
+    settings.DATA_DIR = DataDir(tmp_path / "home")
+    settings.DATA_DIR.create(Topology(1, 1, 1), {1: "127.0.0.1:1"})
+    monkeypatch.setenv("TXSTORE_HOME", str(settings.DATA_DIR.path))
+    monkeypatch.setattr(store, "cluster", lambda: client)
+    drop_everything(client)
+    client.execute("CREATE TABLE notes AS SELECT 7 AS id")
+    return run
+
+
+def kinds_of_files(location):
+    bucket = boto3.Session().resource("s3").Bucket(location.split("/")[2])
+    return {each.get()["Body"].read(len(envelope.PLAIN)) for each in bucket.objects.filter(Prefix="of/")}
+
+
+def test_a_new_archive_gets_a_key_that_is_not_lost_silently(client, location, command, settings, tmp_path):
+    warning = command("backup", location)
+    (file,) = settings.DATA_DIR.backup_keys.iterdir()
+    assert f"which is only in {file}" in warning
+    assert command("backup", f"{location}/") == warning.replace(location, f"{location}/")
+    assert (kinds_of_files(location), file.stat().st_mode & 0o777) == ({envelope.ENCRYPTED}, 0o600)
+    command("restore", location, "--table", "notes", "--as", "here")
+    settings.BACKUPS = BackupConfig(location)
+    assert status.backup_status().is_at_risk
+    with pytest.raises(CommandError, match="has keys without which"):
+        command("reset", "--yes")
+
+    copy = file.rename(tmp_path / "copy")
+    for arguments in (["backup"], ["restore", "--table", "notes", "--as", "elsewhere"]):
+        with pytest.raises(CommandError, match="is encrypted: set TXSTORE_BACKUP_KEY"):
+            command(*arguments)
+    settings.BACKUPS = BackupConfig(location, copy.read_text().strip())
+    assert not status.backup_status().is_at_risk
+    command("restore", "--table", "notes", "--as", "elsewhere")
+    assert client.query("TABLE here UNION ALL TABLE elsewhere")[:] == [[7], [7]]
+
+
+def test_an_archive_without_a_key_needs_consent_and_stays_readable(client, location, command, settings):
+    settings.HOST = Host(1, "db1")  # the other hosts would not get a generated key
+    with pytest.raises(CommandError, match="a new archive in S3 needs a key"):
+        command("backup", location)
+    settings.HOST = None
+    settings.BACKUPS = BackupConfig(declines_key=True)
+    assert command("backup", location) == ""
+    settings.BACKUPS = BackupConfig()
+    assert "has no key" in command("backup", location)
+    assert (kinds_of_files(location), settings.DATA_DIR.backup_keys.exists()) == ({envelope.PLAIN}, False)
+    command("restore", location, "--table", "notes", "--as", "copy")
+    assert client.query("TABLE copy")[:] == [[7]]
 
 
 def test_a_wrong_account_and_an_unknown_authority_are_refused(location, monkeypatch):

@@ -116,7 +116,7 @@ def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
     assert output.index("| pgbench TPC-B, prepared") < output.index("round 1"), "the shop comes first"
     assert len(saved["verdicts"]) == len(report.LIMIT_TARGETS)
     (up,) = [figure for figure in saved["figures"] if figure["subject"] == "up"]
-    assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "worker", "beat"}
+    assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "backups", "worker", "beat"}
     assert all(mb > 5 for mb in up["mb"].values())
 
 

@@ -38,7 +38,7 @@ def test_the_thread_that_records_stalls_does_not_hide_a_hung_archiver(heartbeats
 
 
 def test_a_full_backup_does_not_hide_a_hung_archiver(heartbeats, tmp_path, monkeypatch):
-    monkeypatch.setattr(archiver, "maintain", lambda cluster, timeline, *_: timeline.write(ID, "id"))
+    monkeypatch.setattr(archiver, "maintain", lambda cluster, inventory, *_: inventory.timeline.write(ID, "id"))
     timeline = Timeline(Archive(str(tmp_path)), "cluster")
     Archiver(Mock(), timeline.archive, 7, "db1")._maintain(timeline, Mock())
     assert timeline.read(ID, str) == "id"

@@ -10,12 +10,14 @@ of its own there, its *timeline*. AFTER and UNTIL are timestamps.
     CLUSTER/stall                 that the cluster still ran when the log last stood still (stalls.py)
     CLUSTER/id                    tells this archive from others; the first archiver creates it
 
+If a full backup or a segment has row files, its name ends with their number, as in `log/UNTIL-AFTER-3`.
+
 *Invariants*: a file is written after all that it refers to. A backup or a segment states facts about the past, so it
-does not matter who writes it, how late, or whether it overlaps with others. Gaps show in the names.
+does not matter who writes it, how late, or whether it overlaps with others. Missing files show in the names.
 """
 
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
@@ -26,7 +28,7 @@ import msgspec
 from txstore.protocol import ids
 from txstore.protocol.versions import DefinitionVersion, RowVersion
 from txstore.server.backups import envelope
-from txstore.server.backups.storage import open_storage
+from txstore.server.backups.storage import TEMPORARY, open_storage
 
 FULL = "full/"
 LOG = "log/"
@@ -39,7 +41,7 @@ DAY = 86_400 * SECOND
 READ_AHEAD = 8  # files
 
 _CLUSTER = re.compile(r"[0-9a-f]{16,}")
-_SPAN = re.compile(r"([0-9]{19})-([0-9]{1,19})")
+_SPAN = re.compile(r"([0-9]{19})-([0-9]{1,19})(?:-([0-9]{1,9}))?")
 
 T = TypeVar("T")
 
@@ -53,11 +55,6 @@ class Span(NamedTuple):
 
     after: int
     until: int
-
-    @property
-    def file(self) -> str:
-        """Returns the name of the full backup or the segment for this span, within its timeline."""
-        return f"{LOG if self.after else FULL}{self.until:019}-{self.after}"
 
 
 class Range(NamedTuple):
@@ -120,6 +117,8 @@ class Archive:
         self.storage = open_storage(location)
         self.writes = 0  # counts the files that this process has written, by which the archiver notices a stall
         self.on_write: Callable[[], None] = lambda: None  # is called after each of them
+        # This gets the timestamp UNTIL and the size of each file with versions, and may refuse it (quota.py).
+        self.admit: Callable[[int, int], None] = lambda until, size: None
 
     def timelines(self) -> list[Timeline]:
         """Returns the timeline of each cluster that has files here."""
@@ -139,9 +138,21 @@ class Timeline:
     def write(self, file: str, content: object) -> None:
         """Encodes and seals the content, and creates or replaces the file with it."""
         name = f"{self.cluster}/{file}"
-        self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
+        data = envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key)
+        if until := until_of(file):
+            self.archive.admit(until, len(data))
+        self.archive.storage.write(name, data)
         self.archive.writes += 1
         self.archive.on_write()
+
+    def write_segment(self, span: Span, segment: Segment) -> None:
+        """Writes a full backup or a segment of the log, after its row files."""
+        count = f"-{len(segment.row_files)}" if segment.row_files else ""
+        try:
+            self.write(f"{LOG if span.after else FULL}{span.until:019}-{span.after}{count}", segment)
+        except BackupError:  # it was not admitted; after an OSError, it may have been written
+            self.delete(segment.row_files)
+            raise
 
     def find(self, file: str, kind: type[T]) -> T | None:
         """Returns the content of the file as a `kind`, or None if the file is missing."""
@@ -173,18 +184,27 @@ class Timeline:
                     yield ahead.popleft().result()
             yield from (future.result() for future in ahead)
 
-    def full_backups(self) -> list[int]:
-        """Returns the timestamps of the full backups, oldest first."""
-        return [span.until for span in self._spans(FULL)]
+    def files(self, folders: Iterable[str] = (FULL, LOG)) -> dict[Span, str]:
+        """Returns the file of each full backup and segment."""
+        matches = ((folder, _SPAN.fullmatch(name)) for folder in folders for name in self._names(folder))
+        return {Span(int(match[2]), int(match[1])): folder + match[0] for folder, match in matches if match}
 
-    def segments(self) -> list[Span]:
-        """Returns the spans of the log's segments, sorted by their beginnings."""
-        return self._spans(LOG)
+    def complete(self, files: dict[Span, str]) -> list[Span]:
+        """Returns the spans of those `files` that have all their row files, sorted by their beginnings."""
+        row_files = Counter(until_of(name) for name in self._names(ROWS) if not name.endswith(TEMPORARY))
+        # The third number in a name says how many it needs.
+        needed = {span: sum(map(int, file.split("-")[2:])) for span, file in files.items()}
+        return sorted(span for span in files if row_files[span.until] >= needed[span])
+
+    def full_backups(self) -> list[int]:
+        """Returns the timestamps of the complete full backups, oldest first."""
+        return [span.until for span in self.complete(self.files([FULL]))]
 
     def inventory(self) -> Inventory:
-        # The head is read first, so that the listing has all segments that were written before it.
+        # The files are listed in the reverse order of their writing, so that none seems to be missing.
         head = self.find(HEAD, Head)
-        return Inventory(self, self.full_backups(), self.segments(), head.idle if head else None)
+        files = self.files()
+        return Inventory(self, files, [], [], head.idle if head else None).with_spans(self.complete(files))
 
     def delete_before(self, full_backup: int) -> None:
         """Deletes the files that end before the full backup with this timestamp.
@@ -192,9 +212,7 @@ class Timeline:
         The row files go last, so that an interruption leaves no backup without its rows.
         """
         for folder in (FULL, LOG, ROWS):
-            # Each name begins with the 19 digits of the timestamp UNTIL.
-            old = [name for name in self._names(folder) if name[:19].isdecimal() and int(name[:19]) < full_backup]
-            self.delete(folder + name for name in old)
+            self.delete(folder + name for name in self._names(folder) if 0 < until_of(name) < full_backup)
 
     def delete(self, files: Iterable[str]) -> None:
         self.archive.storage.delete([f"{self.cluster}/{file}" for file in files])
@@ -207,19 +225,17 @@ class Timeline:
     def _names(self, folder: str) -> list[str]:
         return self.archive.storage.names(f"{self.cluster}/{folder}")
 
-    def _spans(self, folder: str) -> list[Span]:
-        matches = map(_SPAN.fullmatch, self._names(folder))
-        return sorted(Span(after=int(match[2]), until=int(match[1])) for match in matches if match)
-
 
 class Inventory(NamedTuple):
     """A listing of a timeline's files, which tells what can be restored.
 
     `full_backups` has their timestamps, oldest first, and `log` the spans of the segments. `idle` is the span without
-    changes after the last segment (see `Head`), or None if the head is missing.
+    changes after the last segment (see `Head`), or None if the head is missing. `files` has the file of each span,
+    also of those that are left out of the other fields because they have lost a row file.
     """
 
     timeline: Timeline
+    files: dict[Span, str]
     full_backups: list[int]
     log: list[Span]
     idle: Span | None
@@ -227,7 +243,12 @@ class Inventory(NamedTuple):
     @property
     def end(self) -> int:
         """Returns the newest timestamp that any file speaks of."""
-        return max([0, *self.full_backups, *(span.until for span in self._covered())])
+        return max([self.idle.until if self.idle else 0, *(span.until for span in self.files)])
+
+    def with_spans(self, spans: list[Span]) -> Inventory:
+        """Returns an inventory that relies on the files of these sorted spans."""
+        full_backups = [span.until for span in spans if not span.after]
+        return self._replace(full_backups=full_backups, log=[span for span in spans if span.after])
 
     def ranges(self) -> list[Range]:
         return ranges_of(self.full_backups, self._covered())
@@ -238,7 +259,7 @@ class Inventory(NamedTuple):
 
     def describe(self) -> str:
         """Returns the words that complete "It can restore …"."""
-        return ", and ".join(map(str, self.ranges())) or "nothing, because it has no full backup"
+        return ", and ".join(map(str, self.ranges())) or "nothing, because it has no full backup that is complete"
 
     def files_for(self, ts: int) -> list[str]:
         """Returns the full backup and the segments that give the state at `ts`. Raises BackupError at a gap."""
@@ -247,11 +268,11 @@ class Inventory(NamedTuple):
             problem = "is incomplete: it has a gap before" if is_within else "does not reach"
             raise BackupError(f"{self.timeline} {problem} {time_text(ts)}. It can restore {self.describe()}")
         start = max(backup_ts for backup_ts in self.full_backups if backup_ts <= ts)
-        return [Span(0, start).file, *(self.log_between(start, ts) if start < ts else ())]
+        return [self.files[Span(0, start)], *(self.log_between(start, ts) if start < ts else ())]
 
     def log_between(self, after: int, until: int) -> list[str]:
         """Returns the files of the segments that overlap with this span."""
-        return [span.file for span in self.log if span.until > after and span.after < until]
+        return [self.files[span] for span in self.log if span.until > after and span.after < until]
 
     def _covered(self) -> list[Span]:
         """Returns the spans whose changes are known: the segments, and the idle span, which has none."""
@@ -276,6 +297,12 @@ def ranges_of(full_backups: Iterable[int], covered: Iterable[Span]) -> list[Rang
         elif is_full:
             ranges.append(Range(start, reached))
     return ranges
+
+
+def until_of(file: str) -> int:
+    """Returns the timestamp UNTIL with which the name of a file begins, or 0 if it holds no versions."""
+    digits = file.rpartition("/")[2][:19]
+    return int(digits) if digits.isdecimal() else 0
 
 
 def time_text(ts: int) -> str:

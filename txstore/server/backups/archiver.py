@@ -4,7 +4,8 @@ Each host runs an archiver, and those of one archive elect a leader, which does 
 because files state facts about the past, whoever writes them (archive.py, which also describes the files). Hosts that
 do not share their folder have different archives, so each of them writes a complete one.
 
-*Invariant*: a segment never claims a span that was not read. If the history has expired, the log gets a gap.
+*Invariant*: a segment never claims a span that was not read. If the history has expired, or its commits do not fit
+into the archive, the log gets a gap.
 """
 
 import logging
@@ -23,6 +24,7 @@ from txstore.server.backups.archive import (
     DAY,
     HEAD,
     ID,
+    LOG,
     SECOND,
     Archive,
     BackupError,
@@ -35,13 +37,17 @@ from txstore.server.backups.archive import (
     time_text,
 )
 from txstore.server.backups.jobs import ParallelJobs
+from txstore.server.backups.quota import ArchiveFull, Quota
 from txstore.server.backups.transactions import IdFinder, database_names
 
 INTERVAL_S = 2.0  # between two extensions of the log
 CAMPAIGN_S = 1.0  # between two attempts to become the leader
 TTL_S = 4.0  # the leader's lease
 STALL_S = 25.0  # a leader that writes no file for this long resigns
-MAINTENANCE_S = 3_600.0
+# The pause between two maintenances is this many times as long as the listing of the archive takes, within the limits.
+PAUSE_FACTOR = 100
+MIN_MAINTENANCE_S = 10.0
+MAX_MAINTENANCE_S = 3_600.0
 MAINTENANCE_RETRY_S = 30.0
 FULL_BACKUP_EVERY = DAY
 MAX_SPAN = 10 * SECOND  # limits the commits in one segment while the log catches up
@@ -82,17 +88,17 @@ class LogWriter:
                 # Growing steps cross a long idle time quickly.
                 step = MAX_SPAN if has_written else 2 * step
                 self._write_head()
-        except SnapshotTooOld:
-            logger.error("the log has a gap from %s on, because that history has expired", time_text(self.idle.until))
+        except (SnapshotTooOld, ArchiveFull) as error:
+            reason = error if isinstance(error, ArchiveFull) else "that history has expired"
+            logger.error("the log has a gap from %s on, because %s", time_text(self.idle.until), reason)
             self.idle = Span(now, now)
             self.began_at = now
             self._catalog = None
             self._write_head()
 
     def on_listed(self, inventory: Inventory) -> None:
-        """Takes the archive's listing after a successful maintenance. The next heads report its ranges and backups."""
+        """Takes the archive's listing. The next heads report its ranges and backups."""
         self._listed = Head(inventory.idle or self.idle, self._host, inventory.ranges(), inventory.full_backups)
-        self.error = ""
 
     def _archive(self, until: int) -> bool:
         """Reads the changes from the end of the log up to `until`. Returns whether there were any to write."""
@@ -113,7 +119,7 @@ class LogWriter:
         )
         if has_changes := segment != Segment([]):
             # The segment also covers the idle time before it, so it adjoins the previous one.
-            self._timeline.write(Span(self.idle.after, until).file, segment)
+            self._timeline.write_segment(Span(self.idle.after, until), segment)
         self.idle = Span(until if has_changes else self.idle.after, until)
         self._catalog = schema.catalog_after(self._catalog, segment.definitions)
         return has_changes
@@ -125,7 +131,7 @@ class LogWriter:
                 return head
         except BackupError as error:
             logger.error("%s; it will be replaced", error)
-        end = max((span.until for span in self._timeline.segments()), default=0) or dump.now(self._cluster())
+        end = max((span.until for span in self._timeline.files([LOG])), default=0) or dump.now(self._cluster())
         return Head(Span(end, end), self._host, [], [])
 
     def _write_head(self) -> None:
@@ -136,42 +142,57 @@ class LogWriter:
         self._timeline.write(HEAD, Head(self.idle, self._host, ranges, listed.full_backups, self.error))
 
 
-def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: ParallelJobs) -> None:
-    """Does the periodic *maintenance* of a timeline.
+def maintain(
+    cluster: Cluster, inventory: Inventory, kept_days: float, jobs: ParallelJobs, is_early: bool = False
+) -> bool:
+    """Does the periodic *maintenance* of a timeline, and returns whether its `inventory` is now out of date.
 
     It first deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if there is
-    none, if the newest is a day old, or if the log has a gap after it.
+    none, if the newest is a day old, if the log has a gap after it, or if one is wanted early.
     """
-    inventory = timeline.inventory()
-    _delete_expired(timeline, inventory.full_backups, inventory.end, kept_days)
-    timeline.delete_old_heads()
-    if not inventory.has(inventory.end) or inventory.end - inventory.full_backups[-1] >= FULL_BACKUP_EVERY:
-        ts, rows = dump.back_up(cluster, timeline.archive, jobs)
+    has_deleted = _delete_expired(inventory, inventory.end, kept_days)
+    inventory.timeline.delete_old_heads()
+    if is_early or not inventory.has(inventory.end) or inventory.end - inventory.full_backups[-1] >= FULL_BACKUP_EVERY:
+        ts, rows = dump.back_up(cluster, inventory.timeline.archive, jobs)
         logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)
+        return True
+    return has_deleted
 
 
-def _delete_expired(timeline: Timeline, full_backups: list[int], now: int, kept_days: float) -> None:
-    """Deletes the files before the newest full backup that is at least `kept_days` older than the timestamp `now`."""
-    if expired := [ts for ts in full_backups if ts <= now - int(kept_days * DAY)]:
-        timeline.delete_before(expired[-1])
+def _delete_expired(inventory: Inventory, now: int, kept_days: float) -> bool:
+    """Deletes the files before the newest full backup that is at least `kept_days` older than the timestamp `now`.
+
+    Returns whether there were any.
+    """
+    needed_from = max((ts for ts in inventory.full_backups if ts <= now - int(kept_days * DAY)), default=0)
+    if has_expired := any(span.until < needed_from for span in inventory.files):
+        inventory.timeline.delete_before(needed_from)
+    return has_expired
 
 
 class Archiver:
     """Runs for the leadership of an archive, and archives while it leads.
 
-    It outlasts every failure of the cluster and of the archive. `cluster` returns the current client.
+    It outlasts every failure of the cluster and of the archive. `cluster` returns the current client, and `quota`
+    limits the size of the archive.
     """
 
-    def __init__(self, cluster: Callable[[], Cluster], archive: Archive, kept_days: float, host: str) -> None:
+    def __init__(
+        self, cluster: Callable[[], Cluster], archive: Archive, kept_days: float, host: str, quota: Quota | None = None
+    ) -> None:
         self._cluster = cluster
         self._archive = archive
         # Only writes to this object show progress. stalls.py and the maintenance go on writing while the log hangs.
         archive.on_write = send_heartbeat
+        self._quota = quota
+        if quota:
+            archive.admit = quota.admit_log
         self._kept_days = kept_days
         self._host = host
         self._last_error = ""
         self._maintenance = threading.Thread()
         self._maintain_at = 0.0
+        self._retry_at = 0.0  # after a failed maintenance, the archive is only listed until then
         self._make_room_at = 0.0
 
     def run(self) -> None:
@@ -196,7 +217,7 @@ class Archiver:
         """
         with suppress(*ERRORS):
             timeline = Timeline(self._archive, dump.cluster_id(self._cluster()))
-            _delete_expired(timeline, timeline.full_backups(), dump.now(self._cluster()), self._kept_days)
+            _delete_expired(timeline.inventory(), dump.now(self._cluster()), self._kept_days)
         self._make_room_at = time.monotonic() + MAINTENANCE_RETRY_S
 
     def _campaign(self) -> None:
@@ -247,8 +268,9 @@ class Archiver:
             next_at = time.monotonic() + INTERVAL_S
             writer.extend()
             self._last_error = ""
-            # A new leader or a new gap may need a full backup, so the maintenance then runs at once.
-            is_due = writer.began_at != maintained_from or time.monotonic() >= self._maintain_at
+            # A new leader, a new gap or a long log may need a full backup, so the maintenance then runs at once.
+            is_urgent = writer.began_at != maintained_from or self._is_backup_wanted()
+            is_due = time.monotonic() >= (min(self._retry_at, self._maintain_at) if is_urgent else self._maintain_at)
             if is_due and not self._maintenance.is_alive():
                 maintained_from = writer.began_at
                 self._maintenance = threading.Thread(target=self._maintain, args=(timeline, writer), daemon=True)
@@ -256,17 +278,33 @@ class Archiver:
             time.sleep(max(0.0, next_at - time.monotonic()))
 
     def _maintain(self, timeline: Timeline, writer: LogWriter) -> None:
-        """Runs `maintain` once, and sets the time of its next run.
+        """Lists what the archive has for the head, runs `maintain`, and sets the time of the next run.
 
         This has its own thread, because a full backup may take hours. So it also goes on if the lock is lost.
         """
+        began_at = time.monotonic()
+        pause_s = MAINTENANCE_RETRY_S
         try:
             # With an Archive of its own, its writes do not count as progress of the log.
             unwatched = Timeline(Archive(self._archive.location, self._archive.key), timeline.cluster)
-            maintain(self._cluster(), unwatched, self._kept_days, ParallelJobs(concurrency=1))
-            writer.on_listed(timeline.inventory())
-            self._maintain_at = time.monotonic() + MAINTENANCE_S
+            listed_at = time.monotonic()
+            if self._quota:
+                unwatched.archive.admit = self._quota.admit_backup
+                self._quota.refresh()
+            writer.on_listed(inventory := unwatched.inventory())
+            pause_s = min(max(MIN_MAINTENANCE_S, PAUSE_FACTOR * (time.monotonic() - listed_at)), MAX_MAINTENANCE_S)
+            if began_at >= self._retry_at:
+                jobs = ParallelJobs(concurrency=1)
+                if maintain(self._cluster(), inventory, self._kept_days, jobs, self._is_backup_wanted()):
+                    writer.on_listed(unwatched.inventory())
+                writer.error = ""
         except ERRORS as error:
             logger.error("a full backup, or the deletion of old ones, has failed: %s", error)
             writer.error = str(error)
-            self._maintain_at = time.monotonic() + MAINTENANCE_RETRY_S
+            # A backup that is too large will hardly fit at the next try.
+            wasted_s = time.monotonic() - began_at if isinstance(error, ArchiveFull) else 0
+            self._retry_at = time.monotonic() + max(MAINTENANCE_RETRY_S, PAUSE_FACTOR * wasted_s)
+        self._maintain_at = time.monotonic() + pause_s
+
+    def _is_backup_wanted(self) -> bool:
+        return self._quota is not None and self._quota.wants_full_backup

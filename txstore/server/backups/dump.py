@@ -56,7 +56,7 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
     except SnapshotTooOld as error:
         message = "it took longer than snapshot_age_max_ms, or paused for history_kept_ms: raise that setting"
         raise BackupError(message) from error
-    timeline.write(Span(0, ts).file, segment)
+    timeline.write_segment(Span(0, ts), segment)
     if keep:
         timeline.delete_before(min(ts, *timeline.full_backups()[-keep:]))
     # In a full backup, every row has the backup's own timestamp.

@@ -23,7 +23,7 @@ PLAIN = b"txstore2p"
 ENCRYPTED = b"txstore2e"
 SALT_BYTES = KEY_BYTES = 32  # the checksum has this size too
 NONCE_BYTES = 12
-NOT_ENCRYPTED = "is not encrypted, although TXSTORE_BACKUP_KEY is set: if you trust it, unset that"
+NOT_ENCRYPTED = "is not encrypted, although there is a key for it: if you trust it, set TXSTORE_BACKUP_KEY=none"
 
 
 def seal(name: str, content: bytes, key: str) -> bytes:

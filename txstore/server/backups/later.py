@@ -50,13 +50,12 @@ def read_later(cluster: Cluster, snapshot: Snapshot, tables: Collection[int], jo
     """Reads all later definitions, and the newest rows of the `tables`. Raises StoreError or OSError."""
     inventory = snapshot.inventory
     later = Later(rows={id: {row.key: row for row in snapshot.versions(id)} for id in tables})
-    spans = [Span(0, ts) for ts in inventory.full_backups] + inventory.log
-    spans = sorted([span for span in spans if span.until > snapshot.ts], key=lambda span: span.until)
+    spans = sorted([span for span in inventory.files if span.until > snapshot.ts], key=lambda span: span.until)
     jobs.show("looking for later revocations", 0)
     while spans:
         read = 0
         try:
-            for segment in inventory.timeline.read_all([span.file for span in spans], Segment):
+            for segment in inventory.timeline.read_all([inventory.files[span] for span in spans], Segment):
                 later.add(spans[read], segment.definitions, list(_rows_in(inventory.timeline, segment, tables)))
                 read += 1
         except BackupError as error:  # a damaged file must not keep an earlier time from being restored

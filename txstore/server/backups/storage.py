@@ -14,6 +14,7 @@ from typing import Protocol
 from txstore.server.config.data_dir import sync
 
 S3_SCHEME = "s3://"
+TEMPORARY = ".tmp"  # ends the name of a file that is being written
 TEST_BYTES = 64 << 10  # more than a file system keeps without a block of its own
 
 
@@ -46,20 +47,16 @@ def open_storage(location: str) -> Storage:
 
 
 def check_storage(location: str) -> None:
-    """Writes, reads, lists and deletes a file, as the archiver will. Raises OSError with a sentence if that fails."""
-    name = f"test-{secrets.token_hex(8)}.tmp"
+    """Writes, reads, lists and deletes a file, as the archiver will. Raises OSError if that fails."""
+    name = f"test-{secrets.token_hex(8)}{TEMPORARY}"
     content = secrets.token_bytes(TEST_BYTES)
+    storage = open_storage(location)
+    storage.write(name, content)
     try:
-        storage = open_storage(location)
-        storage.write(name, content)
-        try:
-            is_intact = storage.read(name) == content and name in storage.names("")
-        finally:
-            storage.delete([name])
-    except OSError as error:
-        raise OSError(f"The backups cannot be kept in {location}: {error}.") from error
-    if not is_intact:
-        raise OSError(f"The backups cannot be kept in {location}: it does not return what was written to it.")
+        if storage.read(name) != content or name not in storage.names(""):
+            raise OSError("it does not return what was written to it")
+    finally:
+        storage.delete([name])
 
 
 class FolderStorage:
@@ -77,7 +74,7 @@ class FolderStorage:
         for folder in reversed([parent for parent in path.parents if not parent.exists()]):
             folder.mkdir(mode=0o700, exist_ok=True)
             sync(folder.parent)
-        descriptor, temporary = tempfile.mkstemp(".tmp", f"{path.name}.", path.parent)
+        descriptor, temporary = tempfile.mkstemp(TEMPORARY, f"{path.name}.", path.parent)
         try:
             with open(descriptor, "wb") as file:
                 file.write(data)

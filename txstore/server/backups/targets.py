@@ -14,7 +14,7 @@ from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
 from txstore.server.backups import dump, schema, stalls, transactions
-from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Span, Timeline
+from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Timeline
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot, replay
 
@@ -98,7 +98,10 @@ class TargetFinder:
         inventory, ts = points[0]
         if is_newest:
             _check_end(inventory)
-        return str(inventory.timeline), replay(self._wait_for(inventory, ts), ts, jobs, target.table, target.database)
+        inventory = self._wait_for(inventory, ts)
+        if (target.table or target.database) and not inventory.has(ts):
+            inventory = inventory.with_spans(sorted(inventory.files))  # the lost row files may be those of other tables
+        return str(inventory.timeline), replay(inventory, ts, jobs, target.table, target.database)
 
     def describe_loss(self, snapshot: Snapshot) -> str:
         """Says which acknowledged commits the snapshot may lack."""
@@ -181,7 +184,7 @@ def _is_unused(inventory: Inventory) -> bool:
 
     The segments' row counts name their tables, so this works without a full backup too.
     """
-    files = [*(Span(0, ts).file for ts in inventory.full_backups[::-1]), *(span.file for span in inventory.log)]
+    files = inventory.files.values()
     names = (name for segment in inventory.timeline.read_all(files, Segment) for name in _names_in(segment))
     built_in = {DATABASE_PREFIX + name for name in BUILT_IN}
     return all(name in built_in or not schema.is_users_name(name) for name in names)

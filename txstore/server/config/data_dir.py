@@ -167,6 +167,8 @@ class DataDir:
         self.django_secret_file = secrets_folder / "django-secret-key"
         self.database_file = self.path / "django.sqlite3"
         self.broker = self.path / "broker"
+        self.local_backups = self.path / "local-backups"
+        self.backup_keys = self.path / "backup-keys"
 
     @classmethod
     def from_env(cls) -> DataDir:

@@ -27,6 +27,8 @@ REDIS_SCHEMES = ("redis", "rediss")
 SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
 MIN_PASSWORD_LENGTH = 20
 MIN_BACKUP_KEY_LENGTH = 32
+BACKUPS_OFF = "off"  # as the value of TXSTORE_BACKUPS
+NO_KEY = "none"  # as the value of TXSTORE_BACKUP_KEY
 CONNECT_S = 5  # the timeout for Redis and the mail server
 SQLITE_BUSY_TIMEOUT_S = 20
 SQL_PORT = 5433
@@ -91,28 +93,45 @@ def sql_port(environment: Mapping[str, str]) -> int:
 class BackupConfig:
     """Holds the settings of continuous backups.
 
-    An empty `location` turns them off, and an empty `key` their encryption. The last `kept_days` can be restored.
+    An empty `location` means the local archive, whose size is limited to `local_mb` unless that is 0. An empty `key`
+    means that the operator has given none. The last `kept_days` can be restored. backups/configured.py applies them.
     """
 
     location: str = ""
     key: str = dataclasses.field(default="", repr=False)
     kept_days: int = 7
+    local_mb: int = 0
+    is_off: bool = False
+    declines_key: bool = False
 
 
 def backups(environment: Mapping[str, str]) -> BackupConfig:
-    """Returns the settings that TXSTORE_BACKUPS, TXSTORE_BACKUP_KEY and TXSTORE_BACKUP_DAYS give."""
+    """Returns the settings that TXSTORE_BACKUPS and its related variables give."""
     location = environment.get("TXSTORE_BACKUPS", "")
     key = environment.get("TXSTORE_BACKUP_KEY", "")
-    days = environment.get("TXSTORE_BACKUP_DAYS") or str(BackupConfig.kept_days)
-    if (key or environment.get("TXSTORE_BACKUP_KEY_FILE")) and len(key) < MIN_BACKUP_KEY_LENGTH:
+    if key != NO_KEY and (key or environment.get("TXSTORE_BACKUP_KEY_FILE")) and len(key) < MIN_BACKUP_KEY_LENGTH:
         message = f"TXSTORE_BACKUP_KEY needs {MIN_BACKUP_KEY_LENGTH} random characters: use `openssl rand -hex 32`."
         raise ImproperlyConfigured(message)
-    if not days.isdecimal() or not int(days):
-        raise ImproperlyConfigured(f"TXSTORE_BACKUP_DAYS is a whole number of at least 1, not {days!r}.")
-    if location and "://" not in location and not Path(location).is_absolute():
-        # The archiver would write into the data directory, where no restore looks, and which `reset` deletes.
-        raise ImproperlyConfigured(f"TXSTORE_BACKUPS is an absolute path or s3://BUCKET/PREFIX, not {location!r}.")
-    return BackupConfig(location and archive_location(location), key, int(days))
+    if location not in ("", BACKUPS_OFF) and "://" not in location and not Path(location).is_absolute():
+        # The archiver runs in another folder than the commands that restore.
+        message = f"TXSTORE_BACKUPS is an absolute path, s3://BUCKET/PREFIX or {BACKUPS_OFF}, not {location!r}."
+        raise ImproperlyConfigured(message)
+    return BackupConfig(
+        location="" if location in ("", BACKUPS_OFF) else archive_location(location),
+        key="" if key == NO_KEY else key,
+        kept_days=_positive(environment, "TXSTORE_BACKUP_DAYS") or BackupConfig.kept_days,
+        local_mb=_positive(environment, "TXSTORE_LOCAL_BACKUPS_MB"),
+        is_off=location == BACKUPS_OFF,
+        declines_key=key == NO_KEY,
+    )
+
+
+def _positive(environment: Mapping[str, str], name: str) -> int:
+    """Returns the variable as a positive number, or 0 if it is not set."""
+    text = environment.get(name, "")
+    if text and not (text.isdecimal() and int(text)):
+        raise ImproperlyConfigured(f"{name} is a whole number of at least 1, not {text!r}.")
+    return int(text or 0)
 
 
 def archive_location(text: str) -> str:

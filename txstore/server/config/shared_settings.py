@@ -20,6 +20,7 @@ SHARED = (
     "TXSTORE_BACKUPS",
     "TXSTORE_BACKUP_KEY",
     "TXSTORE_BACKUP_DAYS",
+    "TXSTORE_LOCAL_BACKUPS_MB",
 )
 # All of boto3's variables are shared too, except for those with which a platform describes one machine.
 AWS_PREFIX = "AWS_"

@@ -1,7 +1,6 @@
-"""Defines what `make up` starts: the nodes, the web server, the SQL server, a Celery worker and beat.
+"""Defines what `make up` starts: the nodes, the web server, the SQL server, the archiver, a Celery worker and beat.
 
 If a cluster runs on several machines, each of them is a *host* (docs/architecture/19-hosts.md), and also runs an agent.
-With TXSTORE_BACKUPS, an archiver runs too.
 
 This module reads the options from the environment, and refuses wrong ones before anything is changed. supervisor.py
 then runs the programs, and management/commands/up.py puts the two together.
@@ -46,7 +45,7 @@ from txstore.server.config.data_dir import (
     python_path_variables,
     with_port,
 )
-from txstore.server.config.environment import SQL_PORT
+from txstore.server.config.environment import BACKUPS_OFF, SQL_PORT
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, ProgramState
 
@@ -365,7 +364,7 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
     if host := data_dir.host():
         commands = {name: [*command, "--address", host.listen] for name, command in commands.items()}
         commands["agent"] = [sys.executable, "-m", "txstore.server.agent"]
-    if os.environ.get("TXSTORE_BACKUPS"):
+    if os.environ.get("TXSTORE_BACKUPS") != BACKUPS_OFF:
         commands["archiver"] = [sys.executable, "-m", "txstore.server.backups"]
     if with_celery:
         # The pool uses threads, because a pool of processes would outlive a killed worker.

@@ -8,12 +8,12 @@ from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
+from txstore.server.backups import configured
 from txstore.server.backups.archive import Archive
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY, ParallelJobs
 from txstore.server.config.environment import archive_location
@@ -53,23 +53,28 @@ def summary(verb: str, rows: int, where: str, start: float) -> str:
 
 
 def add_backup_arguments(parser: CommandParser) -> None:
-    parser.add_argument("archive", nargs="?", help="a folder or s3://BUCKET/PREFIX (default: TXSTORE_BACKUPS)")
+    parser.add_argument("archive", nargs="?", help="a folder or s3://BUCKET/PREFIX (default: the continuous backups)")
     parser.add_argument(
         "--jobs", type=positive, default=DEFAULT_CONCURRENCY, help="shards or tables at once (default: %(default)s)"
     )
 
 
-def open_archive(location: str | None) -> Archive:
-    """Returns the archive at the location, by default that of TXSTORE_BACKUPS. Raises CommandError if there is no valid
-    one.
+def chosen_archive(location: str | None) -> str:
+    """Returns the place of the named archive, or else that of the continuous backups. Raises CommandError if there is
+    no valid one.
     """
     try:
-        chosen = archive_location(location) if location else settings.BACKUPS.location
+        chosen = archive_location(location) if location else configured.location()
     except ImproperlyConfigured as error:
         raise CommandError(f"{error} Nothing was done.", returncode=2) from error
     if not chosen:
-        raise CommandError("Name an archive, or set TXSTORE_BACKUPS. Nothing was done.", returncode=2)
-    return Archive(chosen, settings.BACKUPS.key)
+        raise CommandError(f"Name an archive, because {configured.note()}. Nothing was done.", returncode=2)
+    return chosen
+
+
+def open_archive(location: str | None) -> Archive:
+    """Opens the `chosen_archive` for reading."""
+    return configured.open_for_reading(chosen_archive(location))
 
 
 def positive(text: str) -> int:

@@ -8,6 +8,7 @@ from monitoring.checks.schedule import configured_check
 from monitoring.checks.states import HealthState
 from monitoring.pages.views import render_page, staff_page
 from txstore.protocol import ids
+from txstore.server.backups import configured
 from txstore.server.backups.archive import time_text
 from txstore.server.backups.status import read_status
 from txstore.server.config.data_dir import MANAGE
@@ -15,7 +16,7 @@ from txstore.server.config.data_dir import MANAGE
 # The text and the CSS class for each state of the health check on backups.
 LABELS = {
     HealthState.OK: ("up to date", "good"),
-    HealthState.WARN: ("behind", "busy"),
+    HealthState.WARN: ("at risk", "busy"),
     HealthState.FAIL: ("failing", "bad"),
 }
 
@@ -23,12 +24,13 @@ LABELS = {
 @staff_page
 def backups(request: HttpRequest) -> HttpResponse:
     """Shows the state of the backups, and the times that the archive can restore."""
-    status, head = read_status()
+    status, head = read_status(is_thorough=True)
     (sample,) = configured_check(BackupAge.name).evaluate(status, {})
-    state, label = LABELS[sample.state] if status.is_enabled else ("off", "busy")
+    state, label = LABELS[sample.state] if status.is_enabled else ("off on this host", "busy")
     content = {
-        "location": settings.BACKUPS.location,
-        "is_encrypted": bool(settings.BACKUPS.key),
+        "location": (place := configured.location()),
+        "is_encrypted": bool(configured.key(place)),
+        "is_local": configured.is_local(place),
         "kept_days": settings.BACKUPS.kept_days,
         "message": sample.message,
         "state": state,

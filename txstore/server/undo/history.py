@@ -103,7 +103,7 @@ class ChangeReader:
         """Returns the changed tables. Raises a StoreError if the transaction cannot be undone."""
         if not self._read_history():
             if archive is None:
-                advice = "set TXSTORE_BACKUPS to undo older ones in future"
+                advice = "older ones need an archive, and this host has none (TXSTORE_BACKUPS)"
                 raise SnapshotTooOld(f"the store has forgotten the rows of {time_text(self._ts)}: {advice}")
             self._worksheet.clear()
             try:

@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 import msgspec
-from django.conf import settings
 
 from txstore.client import Cluster, Transaction
 from txstore.errors import UNDEFINED_TABLE, StoreError
@@ -24,6 +23,7 @@ from txstore.protocol import ids
 from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Result, Statement, StatementContext
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS, ChangedRows, Findings
 from txstore.protocol.versions import DefinitionVersion
+from txstore.server.backups import configured
 from txstore.server.backups.archive import Archive, time_text
 from txstore.server.backups.jobs import TIMEOUT_S
 from txstore.server.models import Via
@@ -62,7 +62,7 @@ def parse_transaction(text: str) -> str:
 
 
 def configured_archive() -> Archive | None:
-    return Archive(settings.BACKUPS.location, settings.BACKUPS.key) if settings.BACKUPS.location else None
+    return configured.open_for_reading(place) if (place := configured.location()) else None
 
 
 @contextmanager

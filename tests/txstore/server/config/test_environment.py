@@ -132,3 +132,11 @@ def test_a_missing_file_and_conflicting_values_are_refused(tmp_path):
 def test_the_archive_cannot_depend_on_the_current_folder(location):
     with pytest.raises(ImproperlyConfigured, match="absolute path"):
         environment.backups({"TXSTORE_BACKUPS": location})
+
+
+def test_backups_are_on_and_encrypted_unless_the_operator_declines():
+    assert environment.backups({"TXSTORE_BACKUPS": "", "TXSTORE_BACKUP_KEY": ""}) == environment.BackupConfig()
+    declined = environment.backups({"TXSTORE_BACKUPS": "off", "TXSTORE_BACKUP_KEY": "none"})
+    assert declined == environment.BackupConfig(is_off=True, declines_key=True)
+    with pytest.raises(ImproperlyConfigured, match="TXSTORE_LOCAL_BACKUPS_MB is a whole number"):
+        environment.backups({"TXSTORE_LOCAL_BACKUPS_MB": "1G"})

@@ -88,7 +88,7 @@ def test_up_starts_joined_nodes_and_skips_removed_nodes(data_dir: DataDir) -> No
     (data_dir.node_folder(4) / "data" / "removed").touch()
     (data_dir.node_folder(2) / "data" / "removed").touch()
     names = [program.name for program in up.programs(data_dir, up.options_from({}, data_dir))]
-    assert names == ["n1", "n3", "n5", "web", "sql", "worker", "beat"]
+    assert names == ["n1", "n3", "n5", "web", "sql", "archiver", "worker", "beat"]
     assert data_dir.node_addresses() == ["127.0.0.1:7101", "127.0.0.1:7103", "127.0.0.1:7105"]
 
 

@@ -3,10 +3,12 @@
 import time
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.errors import StoreError
 from txstore.server import store
+from txstore.server.backups import configured
 from txstore.server.backups.archive import BackupError, time_text
 from txstore.server.backups.dump import back_up
 from txstore.server.management import bulk
@@ -25,7 +27,12 @@ class Command(BaseCommand):
     def handle(self, *, archive: str | None, jobs: int, keep: int, **_: Any) -> None:
         start = time.monotonic()
         try:
-            opened = bulk.open_archive(archive)
+            opened = configured.open_for_writing(bulk.chosen_archive(archive))
+            if warning := configured.key_warning(opened.location):
+                self.stderr.write(f"Warning: {warning}.")
+            if quota := configured.quota(opened.location):
+                settings.DATA_DIR.require_owner()  # or else the archiver could not read and delete the files
+                opened.admit = quota.admit_backup
             with bulk.jobs_with_progress(jobs) as runner:
                 ts, rows = back_up(store.cluster(), opened, runner, keep)
         except (BackupError, StoreError, OSError) as error:

@@ -4,10 +4,9 @@ import os
 from pathlib import Path
 from typing import Any
 
-from django.conf import settings
 from django.core.management.base import CommandParser
 
-from txstore.server.backups.storage import check_storage
+from txstore.server.backups import configured
 from txstore.server.config import shared_settings
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.server.config.environment import with_secret_files
@@ -34,11 +33,7 @@ class Command(HostCommand):
         topology = up.topology_of_hosts(os.environ)
         variables = shared_settings.of(with_secret_files(os.environ))
         ca = setup.read_authority(authority) if authority else ""
-        if settings.BACKUPS.location:
-            try:
-                check_storage(settings.BACKUPS.location)
-            except OSError as error:
-                raise DataDirError(str(error)) from error
+        configured.check()
         up.install_postgres()
         with creating(data_dir):
             setup.create_first(data_dir, host, topology, variables, ca)

@@ -13,13 +13,12 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from nodes.parent_death import die_with_parent
 from txstore.errors import TxnOutcome
 from txstore.protocol.ids import node_name
-from txstore.server.backups import stalls
+from txstore.server.backups import configured, stalls
 from txstore.server.backups.archive import BackupError
 from txstore.server.config.data_dir import MANAGE, UP, DataDir, private_files, python_path_variables
 from txstore.server.launcher import up
@@ -38,7 +37,7 @@ class Command(BaseCommand):
         parser.add_argument("--offer", action="store_true", help="let the recovery on another host use this one")
         parser.add_argument("--yes", action="store_true", help="do not ask")
         parser.add_argument("--skip-values", type=int, help="how many values each sequence skips (default: 10000)")
-        parser.add_argument("--archive", help="a folder or s3://BUCKET/PREFIX (default: TXSTORE_BACKUPS)")
+        parser.add_argument("--archive", help="a folder or s3://BUCKET/PREFIX (default: the continuous backups)")
         parser.add_argument(
             "--from", dest="source", choices=("survivors", "archive"), help="take the data only from there"
         )
@@ -85,7 +84,7 @@ class Command(BaseCommand):
             choices.append(f"--skip-values={options['skip_values']}")
         if options["source"]:
             choices.append(f"--from={options['source']}")
-        if options["source"] == "survivors" or not (options["archive"] or settings.BACKUPS.location):
+        if options["source"] == "survivors" or not (options["archive"] or configured.location()):
             return choices
         archive = bulk.open_archive(options["archive"])
         try:

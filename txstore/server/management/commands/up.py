@@ -13,6 +13,8 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from nodes.parent_death import die_with_parent
+from txstore.server.backups import configured
+from txstore.server.backups.archive import BackupError
 from txstore.server.config import tls
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files, write_if_changed
 from txstore.server.launcher import compiler, up
@@ -61,6 +63,8 @@ class Command(BaseCommand):
             steps.show("Preparing Django's database")
             call_command("prepare")
             steps.end()
+            if note := _note_on_backups():
+                steps.print_line(f"Note: {note}.")
             programs = up.programs(data_dir, options, with_celery)
             programs += compiler.programs(data_dir.log_file("compiler"), os.environ, steps.print_line)
             self._run(data_dir, options, programs, steps)
@@ -102,3 +106,11 @@ class Command(BaseCommand):
         except up.CannotStart as error:
             raise CommandError(str(error)) from error
         steps.print_line("txstore has ended.")
+
+
+def _note_on_backups() -> str:
+    """Returns what the operator must know about the backups. A new key is generated first, so that it can be named."""
+    if configured.can_generate_keys() and configured.key_warning(place := configured.location()):
+        with suppress(BackupError, OSError):  # the archiver keeps trying, and the health check reports it
+            configured.open_for_writing(place)
+    return configured.note()

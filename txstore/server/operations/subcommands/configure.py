@@ -13,14 +13,10 @@ from rich.console import Console
 from txstore.server import store
 from txstore.server.config import shared_settings
 from txstore.server.config.data_dir import python_path_variables
+from txstore.server.config.environment import BACKUPS_OFF, NO_KEY
 from txstore.server.hosts import registry
 
-CHECK_BACKUPS = """
-from txstore.settings import BACKUPS
-from txstore.server.backups.storage import check_storage
-if BACKUPS.location:
-    check_storage(BACKUPS.location)
-"""
+CHECK_BACKUPS = "from txstore.server.backups import configured; configured.check()"
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -33,9 +29,9 @@ def run(console: Console, assignments: list[str], **_: Any) -> None:
     settings.DATA_DIR.require_host()
     if given := shared_settings.with_absolute_paths(dict(map(_parse, assignments))):
         changes = dict.fromkeys(shared_settings.replaced_by(given), "") | given
-        _validate(changes)
         _hosts, current = registry.read(store.cluster())
         _check_backup_key(current, changes)
+        _validate(changes)
         registry.configure(store.cluster(), changes)
         console.print("Each host uses the new settings from its next start: restart one at a time.", soft_wrap=True)
     _hosts, current = registry.read(store.cluster())
@@ -59,7 +55,9 @@ def _check_backup_key(current: dict[str, str], changes: dict[str, str]) -> None:
     An archive has one key, so the backups would stop.
     """
     changed = {name for name, value in changes.items() if value != current.get(name, "")}
-    if "TXSTORE_BACKUP_KEY" in changed and "TXSTORE_BACKUPS" in current.keys() - changed:
+    has_key = any(each.get("TXSTORE_BACKUP_KEY", "") not in ("", NO_KEY) for each in (current, changes))
+    keeps_archive = "TXSTORE_BACKUPS" not in changed and current.get("TXSTORE_BACKUPS", BACKUPS_OFF) != BACKUPS_OFF
+    if "TXSTORE_BACKUP_KEY" in changed and has_key and keeps_archive:
         advice = "name a new one in TXSTORE_BACKUPS too, and keep the old key for the old archive"
         raise CommandError(f"An archive cannot change its key: {advice}. Nothing was changed.")
 
@@ -73,7 +71,7 @@ def _validate(changes: dict[str, str]) -> None:
     environment = {name: value for name, value in os.environ.items() if name.removesuffix("_FILE") not in changes}
     environment |= python_path_variables(os.environ) | changes
     environment = {name: value for name, value in environment.items() if value or name not in changes}
-    concerns_backups = any(name == "TXSTORE_BACKUPS" or name.startswith("AWS_") for name in changes)
+    concerns_backups = any(name.startswith(("TXSTORE_BACKUPS", "TXSTORE_BACKUP_KEY", "AWS_")) for name in changes)
     command = [sys.executable, "-c", CHECK_BACKUPS if concerns_backups else "import txstore.settings"]
     if (result := subprocess.run(command, env=environment, capture_output=True, text=True)).returncode:
         # The last line of the traceback is "ExceptionName: message".
