@@ -30,6 +30,7 @@ from typing import Any, cast
 
 from nodes.throttled_log import ThrottledLog
 from txstore.errors import AuthenticationFailed
+from txstore.protocol.audit import VIA_CLIENT
 from txstore.protocol.credentials import Bundle, Certificate, CredentialRole
 from txstore.protocol.frames import (
     LENGTH_BYTES,
@@ -49,6 +50,7 @@ from txstore.protocol.handshake import (
     read_introduction,
 )
 from txstore.protocol.ids import node_name
+from txstore.protocol.requests import Origin
 from txstore.protocol.tls import TlsSession
 
 _NO_CERTIFICATE = Certificate("")
@@ -138,6 +140,7 @@ class Connection(asyncio.Protocol):
         "role",
         "bundle",
         "certificate",
+        "origin",
     )
 
     def __init__(self, owner: ConnectionOwner, dialled_node: int = 0) -> None:
@@ -145,6 +148,7 @@ class Connection(asyncio.Protocol):
         self.role = ""
         self.peer: Introduction | None = None
         self.certificate = _NO_CERTIFICATE  # of the other end
+        self.origin: Origin | None = None  # names the other end in the audit log
         self.bundle = owner.current_bundle()
         self.ended: asyncio.Future[bool] = asyncio.get_running_loop().create_future()  # True: it had been established
         self._owner = owner
@@ -331,6 +335,8 @@ class Connection(asyncio.Protocol):
     def _establish(self) -> None:
         self._stop_timer()
         self.role = self.certificate.role
+        address = self._transport.get_extra_info("peername") if self._transport else None
+        self.origin = Origin(VIA_CLIENT, address[0] if address else "", self.certificate.name or self.role)
         self._owner.on_established(self)
 
     def _close(self) -> None:

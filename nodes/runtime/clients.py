@@ -107,6 +107,7 @@ class ClientHandler:
             _send_error(connection, message.request_id, Forbidden(reason))
             return
         if connection.role == CredentialRole.APPLICATION:
+            message.origin = None
             try:
                 restrict(message, connection.certificate)
             except Forbidden as refusal:
@@ -227,7 +228,7 @@ class ClientHandler:
         return BeginResponse(request_id, info, self._signer().to_text(ids.priority_of(ids.from_text(info.id))))
 
     def _on_txn_request(self, gateway: Gateway, connection: Connection, message: TxnRequest) -> None:
-        if _validate_params(connection, message.request_id, message.statements):
+        if _accept(connection, message, message.statements):
             # A commit is answered like a one-shot request.
             response = self._execute_response if message.op == TxnOp.COMMIT else TxnResponse
             callback = self._responder(connection, message.request_id, response)
@@ -240,7 +241,7 @@ class ClientHandler:
         """Submits a one-shot request. The client gets each attempt's id before that attempt begins."""
         priority = self._priority(connection, message)
         statements = message.request.statements + message.request.conditions
-        if priority is None or not _validate_params(connection, message.request_id, statements):
+        if priority is None or not _accept(connection, message, statements):
             return
 
         def on_started(txn: str) -> None:
@@ -401,14 +402,19 @@ def _on_annotate(gateway: Gateway, connection: Connection, message: messages.Ann
         _send(connection, messages.AnnotateResponse(message.request_id))
 
 
-def _validate_params(connection: Connection, request_id: int, statements: list[Statement]) -> bool:
-    """Sends an error and returns False if a parameter is not a plain value. Nested lists could crash the node that
-    encodes them again. Measured: 0.35 µs per statement with parameters, half the cost of decoding it."""
+def _accept(connection: Connection, message: ExecuteRequest | TxnRequest, statements: list[Statement]) -> bool:
+    """Gives the message's statements their origin, and validates them.
+
+    It sends an error and returns False if a parameter is not a plain value. Nested lists could crash the node that
+    encodes them again. Measured: 0.35 µs per statement with parameters, half the cost of decoding it.
+    """
+    origin = message.origin or connection.origin
     for index, statement in enumerate(statements):
+        statement.origin = origin
         params = statement.params
         if params and not are_values(params.values() if isinstance(params, dict) else params):
             reason = "a parameter is of a type that no column has; nothing happened"
-            _send_error(connection, request_id, BadRequest(reason, sqlstate="22P02", statement=index))
+            _send_error(connection, message.request_id, BadRequest(reason, sqlstate="22P02", statement=index))
             return False
     return True
 

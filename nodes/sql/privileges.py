@@ -178,7 +178,7 @@ class Roles:
         """Returns the ids in Django of the users who may lose a privilege if `old` becomes `new`, for a `Revocation`.
         It includes ALL_APPLICATIONS if the role of an application may lose one.
         """
-        grantees = {grantee for grantee, _, _ in _rights(old) - _rights(new)}
+        grantees = {grantee for grantee, _, _ in rights_in(old) - rights_in(new)}
         if old.owner != new.owner:
             grantees.add(old.owner)
         users = set()
@@ -202,7 +202,7 @@ def with_default_acl(entry: TableDef) -> Privileges:
     return replace(privileges, acl=(Grant(PUBLIC, privileges.owner, _PUBLIC_DEFAULTS[entry.kind]),))
 
 
-def _rights(privileges: Privileges) -> set[tuple[int, str, str]]:
+def rights_in(privileges: Privileges) -> set[tuple[int, str, str]]:
     """Returns each grantee with a column, or "" for the whole object, and with a privilege or a grant option."""
     rights = set()
     for column, acl in [("", privileges.acl or ()), *privileges.columns]:

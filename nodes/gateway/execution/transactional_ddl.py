@@ -1,7 +1,7 @@
 """Runs the DDL statements of one transaction, whether a client holds that open or has sent it as one request.
 
 each statement:  make the change (ddl/changer.py) ── fill a new table with the rows of its query
-the commit:      drop the tables with ON COMMIT DROP ── give `s0` the net change (ddl/schema_txn.py)
+the commit:      drop the tables with ON COMMIT DROP ── log the grants (audit.py) ── give `s0` the net change
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.audit import log_grants
 from nodes.gateway.execution.ddl.changer import SchemaChanger, ddl_request
 from nodes.gateway.execution.ddl.online import OnlineChange
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
@@ -23,7 +24,8 @@ from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import OnCommit
 from txstore.errors import StoreError
-from txstore.protocol.requests import Result, Results, Statement
+from txstore.protocol.audit import VIA_CLIENT
+from txstore.protocol.requests import Origin, Result, Results, Statement
 
 SAVEPOINT = "ddl".ljust(64)  # no client can use so long a name
 
@@ -43,6 +45,7 @@ class TransactionalDdl:
         self.online: OnlineChange | None = None  # if the transaction has only one change
         self._txn = SchemaTxn(gateway, access, user)
         self._changer: SchemaChanger | None = None  # the newest one
+        self._origin = Origin(VIA_CLIENT, "")  # of the newest change that a client has sent
 
     @property
     def rows_read(self) -> int:
@@ -81,17 +84,19 @@ class TransactionalDdl:
         await self._change(statements, now_us, deadline)
 
     async def before_commit(self, deadline: int) -> None:
-        """Runs the transaction's last steps: it drops the tables with ON COMMIT DROP, and publishes its changes."""
+        """Runs the transaction's last steps: it drops the tables with ON COMMIT DROP, logs and publishes changes."""
         entries = self._txn.catalog.own_entries
         names = ", ".join([entry.sql_name for entry in entries if entry.on_commit == OnCommit.DROP])
         if names and (context := self.access.temp_context) is not None:
             await self._change([Statement(f"DROP TABLE {names} CASCADE", context=context)], 0, deadline)
+        await log_grants(self._txn, self._origin, deadline)
         await self._txn.publish(deadline)
 
     async def _change(self, statements: list[Statement], now_us: int, deadline: int, is_alone: bool = False) -> DdlPlan:
         """Makes one change of these statements, and returns its last plan."""
         first = statements[0]
         self.access.note_context(first.context)
+        self._origin = first.origin or self._origin
         written = self.access.written
         request = ddl_request(self.gateway, statements, first.now_us or now_us, deadline, is_alone=is_alone)
         self._changer = changer = SchemaChanger(self._txn, request, deadline)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
@@ -11,10 +12,14 @@ import pytest
 from tests.support.admin import AdminClient
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.other_host import Shell, other_host
-from tests.support.rest import ApiClient, post
+from tests.support.rest import PATH, ApiClient, http_client, post
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
+from txstore.client import Cluster
+from txstore.client.pool import request_origin
+from txstore.protocol.requests import Origin
+from txstore.server.config.data_dir import DataDir
 
 TOKENS = "/api/v1/tokens"
 USERS = "/admin/auth/user"
@@ -214,6 +219,19 @@ def test_a_token_makes_none_that_outlives_it(shell, web):
     assert [works(api) for api in (first, parent, child, grandchild)] == [True, False, False, False]
 
 
+def test_rotating_the_admin_token_revokes_what_it_has_made_unless_told_otherwise(cluster, shell, web):
+    def rotate(*options):
+        made, _ = make_token(web, ApiClient(web.address, DataDir(cluster.directory).api_token()))
+        web.manage("cluster", "rotate-token", *options)
+        return made
+
+    kept = rotate("--keep-tokens")
+    revoked = rotate()
+    web.token = DataDir(cluster.directory).api_token()
+    eventually(lambda: not works(revoked))
+    assert works(kept)
+
+
 def test_nobody_gives_or_takes_over_a_right_that_they_lack(shell, web, superuser, log):
     permissions = ["change_user", "delete_user", "change_group", "change_database"]
     own_pk = new_user(shell, "helpdesk", ["readers"], permissions)
@@ -309,3 +327,99 @@ def test_each_interface_logs_who_changed_what_from_where_and_no_secret(shell, we
         (*command, f"revoke token {created['id']} of ivo", ""),
     ]
     assert "register database crm" in admin.get("/admin/txstore/operation/")
+
+
+def test_grants_are_logged_however_they_are_made_and_only_if_they_commit(
+    cluster, shell, web, sql, admin, superuser, log, tmp_path
+):
+    new_user(shell, "jo", ["writers"])
+    superuser.execute("CREATE ROLE clerks")
+    log.new()
+    with sql.connect("jo") as jo:
+        jo.execute("CREATE TABLE bills (id int PRIMARY KEY, sum int)")
+        jo.execute(
+            "CREATE FUNCTION share() RETURNS void LANGUAGE plpgsql AS 'BEGIN GRANT DELETE ON bills TO clerks; END'"
+        )
+        jo.execute("BEGIN; GRANT ALL ON bills TO PUBLIC; ROLLBACK")
+        jo.execute(
+            "BEGIN; SAVEPOINT s; GRANT ALL ON bills TO PUBLIC; ROLLBACK TO s; GRANT SELECT ON bills TO clerks; END"
+        )
+        jo.execute("DO $$ BEGIN EXECUTE 'GRANT UPDATE (sum) ON bills TO clerks'; END $$")
+        jo.execute("ALTER TABLE bills ALTER sum TYPE text")  # this copies the table, and changes no privilege
+        jo.execute("SELECT share()")
+        jo.execute("REVOKE EXECUTE ON FUNCTION share FROM PUBLIC")
+        jo.execute("ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT SELECT ON TABLES TO clerks")
+        jo.execute("CREATE TABLE later (id int PRIMARY KEY)")
+        jo.execute("CREATE DATABASE shop OWNER clerks")
+    with sql.connect("jo", dbname="shop") as jo:
+        jo.execute("GRANT CREATE ON SCHEMA public TO clerks")
+    assert new_token(shell, web, "jo").transact(("REVOKE ALL ON bills FROM clerks", [])).status == 200
+    file = tmp_path / "shop.pem"
+    web.manage("cluster", "issue-credential", "shop", "--rights", "read,write,schema", "--output", str(file))
+    addresses = ",".join(DataDir(cluster.directory).node_addresses())
+    # Unlike a server, an application cannot speak for somebody else.
+    with Cluster.connect(addresses, secret=file) as client, request_origin.set(Origin("REST", "192.0.2.1", "jo")):
+        client.execute("ALTER TABLE bills OWNER TO clerks")
+    assert "issue credential shop" in admin.get("/admin/txstore/operation/")
+    entries = [entry for entry in log.new() if entry[3].startswith("change privileges")]
+    assert [entry[:3] for entry in entries] == [
+        *[("jo", "SQL", HERE)] * 8,
+        ("jo", "REST", HERE),
+        ("shop", "client", HERE),
+    ]
+    assert [(what.removeprefix("change privileges of "), message) for *_, what, message in entries] == [
+        ("table bills in txstore", "grant SELECT to clerks"),
+        ("table bills in txstore", "grant UPDATE (sum) to clerks"),
+        ("table bills in txstore", "grant DELETE to clerks"),
+        ("function public.share() in txstore", "revoke EXECUTE from PUBLIC"),
+        ("schema public in txstore", "new tables of jo get SELECT for clerks"),
+        ("table later in txstore", "grant SELECT to clerks"),
+        ('database "shop"', "owned by clerks"),
+        ("schema public in shop", "grant CREATE to clerks"),
+        ("table bills in txstore", "revoke DELETE, SELECT, UPDATE (sum) from clerks"),
+        ("table bills in txstore", "owned by clerks"),
+    ]
+
+
+LOSSES = {
+    "token": "AuthToken.objects.filter(user=user).delete()",
+    "password": "user.set_password('another'); user.save()",
+    "log-in": "user.is_active = False; user.save()",
+    "group": "user.groups.clear()",
+}
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_an_open_transaction_and_a_stream_end_with_the_access(loss, shell, web, superuser):
+    name = f"loses_{loss.replace('-', '_')}"
+    superuser.execute(f"CREATE TABLE {name} (id int PRIMARY KEY)")
+    new_user(shell, name, ["writers"])
+    token = shell("AuthToken.objects.create(user)[1]")
+    api = ApiClient(web.address, token)
+    id = post(api, PATH, mode="interactive").body["id"]
+    assert post(api, f"{PATH}/{id}/statements", statements=[{"sql": f"INSERT INTO {name} VALUES (1)"}]).status == 200
+    streaming = {"Accept": "text/event-stream"}
+    with (
+        http_client(web.address, token) as http,
+        http.stream("GET", f"/api/v1/changes/{name}", headers=streaming) as feed,
+    ):
+        lines = feed.iter_lines()
+        next(lines)
+        shell(LOSSES[loss])
+        superuser.execute(f"INSERT INTO {name} VALUES (1)")  # this waits for the transaction's lock
+        assert "event: error" in list(lines)
+    assert "fence" in ApiClient(web.address, web.token).txn_status(id).body["reason"]  # and not the idle timeout
+
+
+def test_a_waiting_request_ends_with_its_token(cluster, shell, web, superuser):
+    superuser.execute("CREATE TABLE queue (id int PRIMARY KEY)")
+    new_user(shell, "kim", ["writers"])
+    api = new_token(shell, web, "kim")
+    with ThreadPoolExecutor() as pool, cluster.operator() as operator, superuser.transaction(force_rollback=True):
+        superuser.execute("LOCK TABLE queue")
+        waiting = pool.submit(api.transact, ("INSERT INTO queue VALUES (1)", []), timeout_ms=60_000)
+        eventually(lambda: any("INSERT INTO queue" in str(each.statements) for each in operator.running().running))
+        shell(LOSSES["token"])
+        assert "has lost its token" in waiting.result().body["detail"]
+        eventually(lambda: all("INSERT INTO queue" not in str(each.statements) for each in operator.running().running))
+    assert superuser.execute("TABLE queue").fetchall() == []

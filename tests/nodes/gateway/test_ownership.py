@@ -86,6 +86,7 @@ class FakeNode:
     """A client's connection to a node that fails every request with an error that carries its priority."""
 
     is_open = True
+    origin = None
     role = CredentialRole.CLIENT
 
     def __init__(self) -> None:

@@ -30,6 +30,8 @@ REPLY = Reply("t1", "committed", 7, 1, ["s1"], [])
 class FakeConnection:
     """A client's connection."""
 
+    origin = None
+
     def __init__(self, is_open: bool, role: str = CredentialRole.CLIENT) -> None:
         self.is_open = is_open
         self.role = role

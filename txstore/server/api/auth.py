@@ -135,10 +135,7 @@ class BearerToken(BaseAuthentication):
         header = request.META.get("HTTP_AUTHORIZATION", "")
         if not header:
             return None
-        scheme, _, token = header.partition(" ")
-        token = token.strip()
-        if scheme.lower() != "bearer" or not TOKEN_PATTERN.fullmatch(token):
-            raise AuthenticationFailed("The Authorization header must be: Bearer TOKEN.")
+        token = _token_in(header)
         digest = digest_of(token)
         key = _cache_key(digest)
         if token_cache.get(key) is None:
@@ -165,6 +162,23 @@ token_cache = TokenCache()
 token_file = TokenFile()
 _refresh_lock = Lock()
 """The thread that refreshes an entry holds this lock. Other entries wait for a later request."""
+
+
+def user_of(header: str) -> User | None:
+    """Returns the user of an Authorization header, or None if its token does not work. Raises Unavailable."""
+    with suppress(AuthenticationFailed):
+        token = _token_in(header)
+        key = _cache_key(digest_of(token))
+        return (token_cache.get(key) or _look_up(key, token, key == FILE_KEY)).user
+    return None
+
+
+def _token_in(header: str) -> str:
+    scheme, _, token = header.partition(" ")
+    token = token.strip()
+    if scheme.lower() != "bearer" or not TOKEN_PATTERN.fullmatch(token):
+        raise AuthenticationFailed("The Authorization header must be: Bearer TOKEN.")
+    return token
 
 
 def digest_of(token: str) -> bytes:

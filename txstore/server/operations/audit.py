@@ -186,7 +186,7 @@ def _for_owner(id: str) -> Cluster:
 
 
 def record_command(what: str, outcome: TxnOutcome, message: str) -> None:
-    """Logs a restore or a recovery that has ended. These must work even if this host's database does not.
+    """Logs a command that has ended, and that must work even if this host's database does not, such as a restore.
 
     The `message` of a failure must not have its error, which may quote rows that not every reader of the log may see.
     """

@@ -21,12 +21,13 @@ from django.utils import timezone
 from monitoring.checks.base import CLUSTER
 from monitoring.checks.rules import CertificateFacts
 from txstore.client import Cluster
-from txstore.errors import NotFound, StoreError
+from txstore.errors import NotFound, StoreError, TxnOutcome
 from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.credentials import FILES, ROLES, CredentialRole
 from txstore.server import store
 from txstore.server.config import tls
 from txstore.server.config.authority import certificates_of
+from txstore.server.operations import audit
 
 TIMEOUT_S = 60.0
 CHECK_TIMEOUT_S = 3.0
@@ -101,6 +102,14 @@ def save(cluster: Cluster, records: Sequence[Record]) -> None:
 def revoke(cluster: Cluster, records: Sequence[Record]) -> None:
     """Marks the certificates as revoked, and adds those that are not listed yet."""
     save(cluster, [record._replace(is_revoked=True) for record in records])
+    for record in records:
+        log("revoke", record)
+
+
+def log(verb: str, record: Record) -> None:
+    """Adds to the audit log that a command has issued or revoked the certificate."""
+    details = f"certificate {record.serial[:12]}; {record.role}; rights {record.rights or 'of its role'}"
+    audit.record_command(f"{verb} credential {record.name}", TxnOutcome.HAPPENED, details)
 
 
 def _has_table(cluster: Cluster, timeout: float) -> bool:

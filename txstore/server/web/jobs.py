@@ -1,7 +1,8 @@
 """Tracks one request from its queue to its answer.
 
-A request has `queue_s` seconds to get a thread, and `request_s` seconds in total. If it times out or its caller
-disconnects, it leaves the queue, or its work on the nodes is cancelled. Its thread counts as busy until it returns.
+A request has `queue_s` seconds to get a thread, and `request_s` seconds in total. If it times out, loses its token, or
+its caller disconnects, it leaves the queue, or its work on the nodes is cancelled.
+Its thread counts as busy until it returns.
 
 *Invariant*: only the first answer counts. It is None if the caller has disconnected.
 """
@@ -11,16 +12,22 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from txstore.client.cancellation import CancelScope
 from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.problems import SAFE_METHODS
+from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
 from txstore.server.web.admission import Caller, FairQueue, QueueFull
 from txstore.server.web.responses import RawResponse, problem
 
 Handler = Callable[["HttpJob", dict[str, Any]], RawResponse]
+
+
+def authorization_of(scope: Any) -> str:
+    return str(dict(scope["headers"]).get(b"authorization", b"").decode("latin1"))
 
 
 class HttpJob:
@@ -69,13 +76,20 @@ class HttpJob:
         """Sets the answer, unless the job has one already."""
         if not self.response.done():
             self.response.set_result(response)
+        watches.pop(self, None)
 
     def check(self, now: float) -> None:
-        """Stops the job with an error if its time is up. Its connection calls this once a second."""
-        if now > self._deadline:
-            self._stop(
-                self._timeout_response() if self._started else self._rejection("has waited too long for a thread")
-            )
+        """Stops the job if its time is up, and else watches its token. Its connection calls this once a second."""
+        if now > self._deadline and self._started:
+            self._interrupt("took too long")
+        elif now > self._deadline:
+            self._stop(self._rejection("has waited too long for a thread"))
+        elif self._started and self.caller.has_token and self.caller.is_authenticated and not self.response.done():
+            end = partial(self.response.get_loop().call_soon_threadsafe, self._interrupt, "has lost its token")
+            watches[self] = Watch(authorization_of(self.scope), end)
+
+    def _interrupt(self, reason: str) -> None:
+        self._stop(self._interruption(reason))
 
     def abandon(self) -> None:
         """Stops the job without an answer, unless it has one already."""
@@ -102,10 +116,10 @@ class HttpJob:
         message = f"The caller {reason}. Nothing happened. Try again in {seconds} s."
         return problem(ErrorInfo(code, message, retryable=True), seconds)
 
-    def _timeout_response(self) -> RawResponse:
+    def _interruption(self, reason: str) -> RawResponse:
         """Returns the error for a request that was stopped while it ran. A write has an unknown outcome."""
         if self.scope["method"] in SAFE_METHODS:
-            message = "The request took too long and was stopped. Nothing happened."
+            message = f"The request {reason} and was stopped. Nothing happened."
             return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN, retryable=True), 1)
-        message = "The request took too long and was stopped. It is not known whether it happened."
+        message = f"The request {reason} and was stopped. It is not known whether it happened."
         return problem(ErrorInfo("outcome_unknown", message, outcome=TxnOutcome.UNKNOWN))

@@ -10,6 +10,7 @@ import uvicorn
 from monitoring.health import watchdog
 from nodes.hangs import send_heartbeat
 from txstore.server import tracing
+from txstore.server.api import watches
 from txstore.server.config.environment import WebLimits
 from txstore.server.config.tls import ServerCertificate
 from txstore.server.databases import registry
@@ -58,6 +59,7 @@ def serve(
         **quiet,
     )
     follower.start()
+    watches.start()
     watchdog.start()
     registry.start()
     WebServer(config, limiter).run()

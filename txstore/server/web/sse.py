@@ -1,8 +1,8 @@
 """Streams a table's changes as server-sent events (docs/how-to/feeds.md, and the HTML standard's "Server-sent events").
 
 Each event is one page of the table's change feed. A *tail* reads the newest pages of a table once, for all its streams.
-While a stream is behind the tail, it asks Django for pages like any other caller. It also does so now and then to have
-its token and its rights checked again.
+While a stream is behind the tail, it asks Django for pages like any other caller. It also does so to have its token
+and its rights checked again: now and then, and at once if its watch asks for that (txstore/server/api/watches.py).
 
 *Invariants*: a stream holds no thread while it waits, and buffers little for a slow reader. In a tail, the event under
 a position is the page that begins there, so every stream at that position can use it.
@@ -29,9 +29,12 @@ from txstore.protocol import ids
 from txstore.protocol.feed import Changes, page_to_json
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
+from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
 from txstore.server.config.http import SHARED_FEED
+from txstore.server.models import READ
 from txstore.server.web.connections import HttpConnection
+from txstore.server.web.jobs import authorization_of
 from txstore.server.web.responses import RawResponse, problem
 
 # A tail keeps at most this much.
@@ -240,9 +243,14 @@ class EventStreams:
         del first  # it may have megabytes
         usage.tables[table] += 1
         self._count(table)
+        # The nodes check the grant of a table's only `reader` for each page. A shared tail needs the permission.
+        watches[stream] = Watch(
+            authorization_of(scope), stream.doubt_access, lambda caller: bool(table.reader) or caller.has_perm(READ)
+        )
         try:
             await stream.run(lambda last: self._tail(table, user, last))
         finally:
+            watches.pop(stream, None)
             usage.tables -= Counter([table])
             if not usage.tables:
                 del self._users[user]
@@ -298,6 +306,7 @@ class _Stream:
         self._connection: HttpConnection = scope["state"]["connection"]
         self._last = first
         self._checked_at = time.monotonic()  # when Django last accepted the caller
+        self._is_doubted = False
         self._sending_since = 0.0  # 0 unless a chunk is being sent
 
     async def run(self, tail_for: Callable[[ServerSentEvent], FeedTail | None]) -> None:
@@ -318,10 +327,18 @@ class _Stream:
             await self._send({"type": "http.response.body", "body": b""})
             self._connection.transport.close()
 
+    def doubt_access(self) -> None:
+        """Ends the stream before its next event. Any thread may call this."""
+        self._is_doubted = True
+
     async def _advance(self, tail: FeedTail | None) -> None:
         """Moves on to the next event, or waits a little."""
         last = self._last
         if self._connection.transport.is_closing():
+            raise _StreamClosed
+        if self._is_doubted:
+            # Django's refusal tells the reader why. Without one, it may connect again with its present rights.
+            await self._read_page(until=last.resolved)
             raise _StreamClosed
         if time.monotonic() > self._checked_at + CHECK_EVERY_S:
             # This page ends where it begins. It is asked for only so that Django checks the caller's rights again.

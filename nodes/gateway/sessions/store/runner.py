@@ -42,6 +42,7 @@ from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
+from txstore.protocol.audit import VIA_SQL
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.relay import Endpoints, ReadClusterRows, ReadTableRows
@@ -54,6 +55,7 @@ from txstore.protocol.requests import (
     Column,
     CopyPart,
     Isolation,
+    Origin,
     PageRequest,
     Reply,
     Request,
@@ -334,6 +336,7 @@ class SessionRunner:
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
         statement.context = settings.context
         statement.application = settings.application
+        statement.origin = Origin(VIA_SQL, self.endpoints.client_address)
         statement.may_spool = True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = self._session_facts()

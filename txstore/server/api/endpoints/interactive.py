@@ -12,8 +12,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from txstore.errors import BadRequest
+from txstore.protocol import ids
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import TxnState
+from txstore.protocol.workload import owner_of
 from txstore.server import store
 from txstore.server.api import choices, examples, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
@@ -21,6 +23,7 @@ from txstore.server.api.endpoints.transactions import Reply, Result, Statements
 from txstore.server.api.endpoints.txn_status import read_id
 from txstore.server.api.fields import Input, TransactionId, matching
 from txstore.server.api.permissions import ABORT_PERMISSIONS, TABLE_PERMISSIONS, ends_as_operator
+from txstore.server.api.watches import watch_transaction, watches
 from txstore.server.models import Via
 from txstore.server.operations import audit
 
@@ -65,6 +68,12 @@ class RolledBack(Struct):
     state: choices.Aborted
 
 
+def _watch(request: ApiRequest, id: str) -> None:
+    """Ties the caller's transaction to the token of this call."""
+    if not ids.is_key(read_id(id)) and owner_of(id) == request.user.pk:
+        watch_transaction(id, request.user.pk, request.META["HTTP_AUTHORIZATION"])
+
+
 class StatementsView(StoreView):
     """Runs statements in an open transaction."""
 
@@ -77,6 +86,7 @@ class StatementsView(StoreView):
         statements = body.checked()
         if any(body.databases()):
             raise BadRequest('A "database" takes part in a one-shot transaction, not in an interactive one.')
+        _watch(request, id)
         results = store.on_behalf_of(request.user, query.dbname).attach(id, body.timeout_ms / 1000).submit(statements)
         return StatementsReply(id, TxnState.ACTIVE, [result_to_json(result) for result in results])
 
@@ -88,7 +98,9 @@ class CommitView(StoreView):
 
     @endpoint("commit", "Commit an open transaction", errors=(409, 504))
     def post(self, request: ApiRequest, id: TransactionId, body: Commit) -> Reply:
-        return Reply.of(store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000, body.fence).commit())
+        reply = store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000, body.fence).commit()
+        watches.pop(id, None)
+        return Reply.of(reply)
 
 
 class RollbackView(StoreView):
@@ -102,6 +114,7 @@ class RollbackView(StoreView):
             audit.roll_back(id, request.user.get_username(), Via.REST)
         else:
             store.on_behalf_of(request.user).attach(id).rollback()
+        watches.pop(id, None)
         return RolledBack(id, TxnState.ABORTED)
 
 
@@ -112,6 +125,7 @@ class SavepointsView(StoreView):
 
     @endpoint("savepoint", "Make a savepoint in an open transaction", errors=(409,), examples=examples.SAVEPOINTS)
     def post(self, request: ApiRequest, id: TransactionId, body: Savepoint) -> Open:
+        _watch(request, id)
         store.on_behalf_of(request.user).attach(id).savepoint(body.name)
         return Open(id, TxnState.ACTIVE)
 
@@ -123,5 +137,6 @@ class RollbackToView(StoreView):
 
     @endpoint("rollback_to_savepoint", "Undo everything after a savepoint", errors=(409,))
     def post(self, request: ApiRequest, id: TransactionId, name: SavepointName, body: fields.Nothing) -> Open:
+        _watch(request, id)
         store.on_behalf_of(request.user).attach(id).rollback_to(name)
         return Open(id, TxnState.ACTIVE)

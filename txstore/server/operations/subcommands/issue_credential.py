@@ -74,6 +74,7 @@ def _save(record: credentials.Record, file: Path, bundle: str) -> None:
                     f"{record.name} would share its user number with {existing.name}: choose another name."
                 )
         credentials.save(cluster, [record])
+        credentials.log("issue", record)
         try:
             write_atomically(file, bundle)
         except OSError as error:

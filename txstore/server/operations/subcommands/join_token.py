@@ -8,7 +8,9 @@ from django.conf import settings
 from django.core.management.base import CommandError
 from rich.console import Console
 
+from txstore.errors import TxnOutcome
 from txstore.server.hosts import tokens
+from txstore.server.operations import audit
 
 MAX_MINUTES = 7 * 24 * 60
 
@@ -24,10 +26,12 @@ def run(console: Console, minutes: float, quiet: bool, revoke: bool, **_: Any) -
     if revoke:
         if not tokens.revoke_all(settings.DATA_DIR):
             raise CommandError("This host has issued no token: run this on the one that the token names after the @.")
+        audit.record_command("revoke all join tokens", TxnOutcome.HAPPENED, "")
         console.print("The join tokens of this host are revoked. Those of other hosts are not.")
         return
     if not 0 < minutes <= MAX_MINUTES:
         raise CommandError(f"--minutes must be above 0 and at most {MAX_MINUTES}. No token was issued.")
     lifetime = timedelta(minutes=minutes)
     token = tokens.issue(settings.DATA_DIR, lifetime)
+    audit.record_command("create join token", TxnOutcome.HAPPENED, f"valid for {minutes:g} minutes")
     console.out(token if quiet else tokens.instructions(token, lifetime), highlight=False)

@@ -12,10 +12,11 @@ from django.utils import timezone
 from rich.console import Console
 
 from txstore.client import Cluster
-from txstore.errors import StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.credentials import CredentialRole
 from txstore.server.config.authority import Authority, Subject
 from txstore.server.config.data_dir import write_atomically
+from txstore.server.operations import audit
 
 TIMEOUT_S = 10.0
 # The steps in their order, each with the text that is printed after it.
@@ -45,6 +46,7 @@ def run(console: Console, step: str, file: Path, force: bool, **_: Any) -> None:
             _check_nodes(authority, "trust" if step == "switch" else "switch")
         write_atomically(data_dir.authority_file, authority.text)
         data_dir.renew_certificates()
+        audit.record_command(f"replace-authority {step}", TxnOutcome.HAPPENED, "")
     console.print(DONE[step], soft_wrap=True)
 
 

@@ -1,0 +1,47 @@
+"""Adds a transaction's changes of owners and privileges to the audit log, as a write of that transaction."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from functools import cache
+
+from msgspec.structs import replace
+
+from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
+from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
+from nodes.gateway.execution.executor import Executor
+from nodes.sql.databases import all_databases, database_def
+from nodes.sql.ddl.grant_changes import grant_changes
+from nodes.sql.privileges import ROLES_ENTRY, Roles
+from txstore.protocol import audit
+from txstore.protocol.requests import Origin, Statement
+from txstore.protocol.roles import FIRST_USER
+
+
+async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
+    """Logs what the schema changes of `txn` have done. Raises the StoreError that the client should get.
+
+    A cluster without roles has no servers, and so no audit log.
+    """
+    gateway = txn.gateway
+    catalog = gateway.catalog
+    entries = txn.catalog.own_entries
+    if not entries or (roles_entry := catalog.table(ROLES_ENTRY)) is None:
+        return
+
+    @cache
+    def databases() -> dict[str, str]:
+        return {database_def(each).namespace: each.short_name for each in all_databases([*catalog.objects, *entries])}
+
+    roles = Roles(roles_entry)
+    changes = grant_changes(entries, catalog.table_of, roles, lambda namespace: databases().get(namespace, namespace))
+    if not changes:
+        return
+    if catalog.table(audit.TABLE) is None:
+        request = ddl_request(gateway, [Statement(audit.CREATE_TABLE)], 0, deadline, is_alone=True)
+        await commit_internal_change(gateway, request, deadline, txn.access.session.priority)
+    if user := roles.by_id.get(FIRST_USER + txn.user):
+        origin = replace(origin, by=user.name)
+    now_ms = gateway.host.clock_ms()
+    insert = audit.insert_statement(changes, origin, datetime.fromtimestamp(now_ms / 1000, UTC), gateway.host.rng)
+    await Executor(gateway, txn.access, 0, deadline).run_with_locks([insert], now_ms * 1000, lambda bounds: None)
