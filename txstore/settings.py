@@ -70,6 +70,7 @@ MIDDLEWARE = [
     "txstore.server.web.middleware.Csrf",
     "txstore.server.web.middleware.Authentication",
     "txstore.server.web.middleware.Messages",
+    "txstore.server.web.sent_forms.OncePerForm",
     "txstore.server.web.middleware.BadQueryHandler",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
 ]

@@ -5,7 +5,7 @@
   const before = editor.dataset.errorAt ? [...editor.value].slice(0, Number(editor.dataset.errorAt)).join("") : editor.value;
   editor.setSelectionRange(before.length, before.length);
   editor.addEventListener("keydown", function (event) {
-    if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) {
+    if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && !event.repeat) {
       editor.form.requestSubmit();
     }
   });

@@ -70,6 +70,21 @@ def test_a_search_leads_to_a_table_and_from_there_to_the_console(window: Window)
     assert (window.errors, window.external_urls) == ([], [])
 
 
+def test_a_double_click_and_a_reload_make_one_token_and_it_is_shown(window: Window) -> None:
+    page = window.page
+    window.open("/admin/knox/authtoken/")
+    tokens = page.locator("#result_list tbody tr")
+    before = tokens.count()
+    window.open("/admin/knox/authtoken/add/?user=1")
+    page.locator("[name=_save]").dblclick(delay=20)
+    expect(page.locator("#token")).to_be_visible()
+    page.reload()
+    expect(page.get_by_text("This form was sent before")).to_be_visible()
+    window.check_layout("sent-before")
+    window.open("/admin/knox/authtoken/")
+    expect(tokens).to_have_count(before + 1)
+
+
 @pytest.mark.long
 def test_good_news_expires_when_the_web_server_hangs(window: Window) -> None:
     window.open("/admin/auth/user/")

@@ -110,6 +110,24 @@ def test_a_form_that_is_sent_twice_writes_once(cluster: Cluster) -> None:
     eventually(lambda: f"{sql} Plan Read owners, by key (id)" in text_of(writer.get(link)))
 
 
+@pytest.mark.parametrize("sql", ["SELECT visit(8)", "SELECT 1; SELECT visit(9)", "SELECT nextval('tickets') + 40"])
+def test_a_select_that_writes_and_is_sent_twice_writes_once(cluster: Cluster, server: SqlServer, sql: str) -> None:
+    with server.connect() as connection:
+        connection.execute(
+            """DROP TABLE IF EXISTS visits; DROP SEQUENCE IF EXISTS tickets;
+            CREATE TABLE visits (owner INT); CREATE SEQUENCE tickets;
+            CREATE OR REPLACE FUNCTION visit(INT) RETURNS INT LANGUAGE sql
+            AS 'INSERT INTO visits VALUES ($1) RETURNING 41'"""
+        )
+    writer = staff("read", "write")
+    nonce = uuid4()
+    first, second = (text_of(run(writer, sql, nonce)) for _ in range(2))
+    assert " 41" in first
+    assert " 41" in second
+    assert "nothing ran again" in second
+    assert len(cluster.query("TABLE visits")) == sql.count("visit")
+
+
 def test_an_error_has_its_place_and_undoes_the_whole_text(cluster: Cluster) -> None:
     writer = staff("read", "write")
     write = "INSERT INTO pets VALUES (1, 1);\r\n"

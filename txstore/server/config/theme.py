@@ -17,7 +17,11 @@ UNFOLD: dict[str, Any] = {
         lambda request: static("monitoring/keyboard.css"),
         lambda request: static("monitoring/availability.css"),
     ],
-    "SCRIPTS": [lambda request: static("txstore/alpine.js"), lambda request: static("monitoring/keyboard.js")],
+    "SCRIPTS": [
+        lambda request: static("txstore/alpine.js"),
+        lambda request: static("monitoring/keyboard.js"),
+        lambda request: static("monitoring/forms.js"),
+    ],
     "SITE_URL": "/admin/cluster/",
     "SHOW_VIEW_ON_SITE": False,
     "BORDER_RADIUS": "6px",

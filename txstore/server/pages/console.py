@@ -16,6 +16,7 @@ from django.contrib import admin
 from django.contrib.auth.models import User
 from django.http import HttpRequest, HttpResponse
 from django.views.decorators.http import require_http_methods
+from msgspec.structs import replace
 
 from monitoring.pages.views import may_read, render_page
 from nodes.grammar import syntax_of
@@ -139,18 +140,23 @@ def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, tim
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
     cluster = store.on_behalf_of(user, dbname)
     may_write = bool(key) and is_admitted(user, Action.WRITE_SOME)
-    only_reads = all(command.kind == CommandKind.READ for command in commands)
     # This is the state of an SQL session, as the SQL server would send it. The console has no pid and no settings.
     session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(command.sql, as_text=True, session=session) for command in commands]
-    request = Request(statements, round(timeout_s * 1_000), read_only=None if may_write else True)
-    request.key = key if may_write and not only_reads else ""  # a key would make a read take locks
-    try:
-        return _first_rows(cluster, request, max_rows) if only_reads and len(commands) == 1 else cluster.submit(request)
-    except BadRequest as error:
-        if may_write or error.info.sqlstate != "25006":  # read_only_sql_transaction
-            raise
-        raise Forbidden(f"the user {user.get_username()} may not write: that requires the group writers") from error
+    timeout_ms = round(timeout_s * 1_000)
+    only_reads = all(command.kind == CommandKind.READ for command in commands)
+    # A key would make a read take locks. Only running a SELECT shows whether one of its functions writes.
+    if only_reads or not may_write:
+        request = Request(statements, timeout_ms, read_only=True)
+        try:
+            is_query = only_reads and len(commands) == 1
+            return _first_rows(cluster, request, max_rows) if is_query else cluster.submit(request)
+        except BadRequest as error:
+            if error.info.sqlstate != "25006":  # read_only_sql_transaction
+                raise
+    if not may_write:
+        raise Forbidden(f"the user {user.get_username()} may not write: that requires the group writers")
+    return cluster.submit(Request([replace(statement, page=None) for statement in statements], timeout_ms, key=key))
 
 
 def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
