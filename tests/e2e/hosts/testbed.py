@@ -96,6 +96,7 @@ class Testbed:
         shutil.copy(first.data_dir.ca_file, self.folder)
         self.backup_key = (first.home / "backup-key").read_text().strip()
         os.environ.update(PGPASSWORD=first.data_dir.admin_password(), API_TOKEN=first.data_dir.api_token())
+        os.environ["SHOP_PASSWORD"] = "the-password-of-the-shop"
         self.secrets |= {os.environ["PGPASSWORD"], os.environ["API_TOKEN"], self.first_token[:32], self.backup_key}
         self.secrets |= {first.data_dir.django_secret_key(), first.data_dir.authority_file.read_text().splitlines()[2]}
         self.wait_until_whole()
