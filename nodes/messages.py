@@ -349,6 +349,21 @@ class SpoolResponse(msgspec.Struct, array_like=True, tag=211):
     error: ErrorInfo | None = None
 
 
+class SessionsRequest(msgspec.Struct, array_like=True, tag=212):
+    """Asks a gateway how many SQL sessions it has in a database. If it `terminates`, the gateway also ends them."""
+
+    request_id: int
+    database: str
+    terminates: bool
+
+
+class SessionsResponse(msgspec.Struct, array_like=True, tag=213):
+    """Answers a SessionsRequest."""
+
+    request_id: int
+    count: int
+
+
 class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):
     """Asks the gateway that generated `txn` for its state, on behalf of `node` and possibly repeatedly. With `fenced`,
     that gateway also ends the transaction if it is open.
@@ -395,6 +410,7 @@ NodeRpc = (
     | ReannounceRequest
     | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
     | WorkloadRequest | WorkloadResponse | LockWaited | SpoolRequest | SpoolResponse | SplitRequest
+    | SessionsRequest | SessionsResponse
 )  # fmt: skip
 NodeMessage = (
     raft.Message

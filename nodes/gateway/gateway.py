@@ -107,7 +107,7 @@ class Gateway(Services):
         self._sweeper = StagedEntrySweeper(self)
         self._temp_sweeper = TempSchemaSweeper(self)
         self._heartbeats = HeartbeatSender(self)
-        self._handlers: dict[type, Callable[[int, Any], None]] = {
+        self.handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
             **dict.fromkeys(RESPONSES, self.rpc.receive),
             **self.reads.handlers,
@@ -226,7 +226,7 @@ class Gateway(Services):
 
     def receive(self, sender: int, message: Any) -> None:
         """Passes a message from the node `sender` to its handler. Ignores a message of any other type."""
-        handler = self._handlers.get(type(message))
+        handler = self.handlers.get(type(message))
         if handler is not None:
             handler(sender, message)
 

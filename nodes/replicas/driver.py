@@ -885,6 +885,9 @@ class Driver:
     def leader_of(self, group: str) -> int:
         return self.router.leader_of(group)
 
+    def nodes(self) -> tuple[int, ...]:
+        return self.placement.nodes()
+
     def members_of(self, group: str) -> tuple[int, ...]:
         return self.router.members.get(group, ())
 

@@ -29,11 +29,11 @@ class SimServer:
         self.unanswered: list[relay.Call] = []  # the questions for the rows of statistics views
         self.send(self.heartbeat)
 
-    def connect(self, account: relay.Account = ACCOUNT, **settings: str) -> SimSession:
+    def connect(self, account: relay.Account = ACCOUNT, database: str = "txstore", **settings: str) -> SimSession:
         pid = next(_pids)
         session = self.sessions[pid] = SimSession(self, pid)
         settings.setdefault("default_transaction_isolation", "read committed")
-        self.send(self.heartbeat, relay.Open(pid, account, "txstore", settings, bytes(8)))
+        self.send(self.heartbeat, relay.Open(pid, account, database, settings, bytes(8)))
         assert session.answers() == []
         return session
 

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from random import Random
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from msgspec.structs import replace
 
 from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.txn.messages import Execute, Finished
+from nodes.gateway.execution.ddl import changer
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
@@ -443,3 +444,32 @@ def test_a_right_that_could_not_be_looked_up_is_unavailable_and_not_denied() -> 
         assert [session.run(sql) for sql in (ADD, f"{BY_KEY} FOR UPDATE")] == [["40001"], ["40001"]]
         server.connect(replace(reader, is_unconfirmed=False))  # the sessions of a user share the newest account
         assert session.run(ADD) == ["42501"]
+
+
+# -- databases
+
+
+def in_shop(cluster: LockstepCluster, node: int) -> SimSession:
+    return SimServer(cluster, node).connect(database="shop")
+
+
+@pytest.mark.parametrize("sql", ["DROP DATABASE shop", "ALTER DATABASE shop RENAME TO store"])
+def test_a_database_keeps_its_name_while_another_node_has_a_session_in_it(sql: str) -> None:
+    with lockstep(*SETUP, "CREATE DATABASE shop") as cluster:
+        client = Client(cluster, 1)
+        session = in_shop(cluster, 2)
+        assert client.rows(sql, timeout_ms=10_000) == "bad_request"
+        assert client.response.info.sqlstate == "55006"
+        assert session.run("SELECT 1") == only(1)
+        session.server.driver.env.call_later(1_000, lambda: session.server.send(relay.Disconnect(session.pid)))
+        assert client.rows(sql, timeout_ms=10_000) == []
+
+
+@pytest.mark.parametrize("is_seen", [True, False], ids=["forced", "too late to be seen"])
+def test_the_sessions_of_a_dropped_database_end(is_seen: bool) -> None:
+    with lockstep(*SETUP, "CREATE DATABASE shop") as cluster:
+        session = in_shop(cluster, 2)
+        session.outputs.clear()
+        with nullcontext() if is_seen else patch.object(changer, "vacate", AsyncMock()):
+            assert Client(cluster, 1).rows("DROP DATABASE shop (FORCE)", timeout_ms=10_000) == []
+        assert session.answers() == ["57P01"]

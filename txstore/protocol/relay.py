@@ -23,7 +23,7 @@ WINDOW_BYTES = 256 << 10
 ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4  # this much is acknowledged even if there is no data to send with it
 BATCH_BYTES = 1 << 20  # a batch with more data is sent at once
 HEARTBEAT_S = 0.5
-RECHECK_INTERVAL_S = 5.0  # a node asks for an account again after this time
+RECHECK_INTERVAL_S = 3.0  # a node asks for an account again after this time
 ADMIN_COMMAND = "terminating connection due to administrator command"
 
 
@@ -87,7 +87,7 @@ class Endpoints(msgspec.Struct, frozen=True):
 
 
 class Open(Item):
-    """Begins the session of a client that has logged in. The answer is Opened, or the Output of a fatal error."""
+    """Begins the session of a client that has logged in. The answer is its first Output."""
 
     pid: int
     account: Account
@@ -115,6 +115,7 @@ class Terminate(Item):
     """Ends a session with a fatal error, as pg_terminate_backend does."""
 
     pid: int
+    reason: str = ADMIN_COMMAND
 
 
 class Disconnect(Item):
@@ -148,13 +149,6 @@ class NodeState(Item):
     is_ready: bool = False
     has_leader: bool = False
     leads_oracle: bool = False
-
-
-class Opened(Item):
-    """Says that a session is open, in the database with this `namespace` (namespaces.py)."""
-
-    pid: int
-    namespace: str
 
 
 class Refused(Item):
@@ -263,16 +257,6 @@ class ResetStatements(Item):
     query_id: int
 
 
-class FindSessions(Item):
-    """Counts this SQL server's sessions in the database with this namespace, and ends them if it `terminates`.
-
-    The answer's value is their number.
-    """
-
-    namespace: str
-    terminates: bool
-
-
 class ReadCatalogs(Item):
     """Runs a query of the system catalogs. The answer's value is the Reply of the first node that answers.
 
@@ -301,16 +285,7 @@ class ReadTableRows(Item):
     scope: TableScope
 
 
-Question = (
-    ReadClusterRows
-    | ReadTableRows
-    | ReadCatalogs
-    | CheckAccount
-    | EditRoles
-    | SignalBackend
-    | ResetStatements
-    | FindSessions
-)
+Question = ReadClusterRows | ReadTableRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | ResetStatements
 
 
 class Call(Item):
@@ -327,4 +302,4 @@ class Withdraw(Item):
 
 
 ToNode = Heartbeat | Detach | Open | Input | Cancel | Terminate | Disconnect | ListSessions | Answer
-FromNode = NodeState | Detach | Opened | Refused | Output | SessionList | Call | Withdraw
+FromNode = NodeState | Detach | Refused | Output | SessionList | Call | Withdraw

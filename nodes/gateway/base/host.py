@@ -57,6 +57,9 @@ class GatewayHost(Protocol):
     def leader_of(self, group: str) -> int:
         """Returns the node that seems to lead the group, or 0 if none is known."""
 
+    def nodes(self) -> tuple[int, ...]:
+        """Returns all nodes of the cluster."""
+
     def members_of(self, group: str) -> tuple[int, ...]:
         """Returns the nodes that have replicas of the group, or () for an unknown group."""
 

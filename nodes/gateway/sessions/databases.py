@@ -1,11 +1,4 @@
-"""Looks up the database of a new session, and runs the statements about databases.
-
-DROP DATABASE without FORCE, and ALTER DATABASE … RENAME, first wait for the other sessions in the database to end, and
-fail after five seconds. DROP then ends any sessions that are left.
-
-Both steps see only the sessions of the same SQL server, on whichever node they are. A session of another SQL server
-gets an error at its next statement in a dropped database.
-"""
+"""Looks up the database of a new session, and runs the statements about databases."""
 
 from __future__ import annotations
 
@@ -14,23 +7,18 @@ from contextlib import suppress
 
 from nodes.gateway.base.tasks import deadline_after
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import FatalError
 from nodes.pgwire.settings import SessionSettings
 from nodes.sql.databases import database_def, database_info, find_database
-from txstore.errors import BadRequest, Unavailable
+from txstore.errors import Unavailable
 from txstore.protocol import database_commands
 from txstore.protocol.database_commands import DatabaseAction
-from txstore.protocol.relay import FindSessions
-from txstore.protocol.requests import DatabaseInfo
+from txstore.protocol.requests import DatabaseInfo, StatementContext
 
 LOOKUP_MS = 3_000
-# As in PostgreSQL, the other sessions in a database get five seconds to end.
-EXIT_POLLS = 100
-POLL_S = 0.05
 
 
 async def find(gateway: Gateway, name: str) -> DatabaseInfo:
@@ -56,6 +44,12 @@ async def find(gateway: Gateway, name: str) -> DatabaseInfo:
     return database_info(gateway.catalog.table, entry)
 
 
+def exists(gateway: Gateway, context: StatementContext) -> bool:
+    """Returns whether a session's database is still in this node's catalog, under the same name."""
+    entry = find_database(gateway.catalog.table, context.database)
+    return entry is not None and database_def(entry).namespace == context.namespace
+
+
 async def run(
     transactions: Transactions,
     statement: SqlCommand,
@@ -71,26 +65,11 @@ async def run(
     # A default that no session could take is refused here, by trying it on throwaway settings.
     if command.action == DatabaseAction.SET and command.value is not None:
         SessionSettings("", 0).set_initial(command.setting, command.value)
-    if (
-        command.action not in (DatabaseAction.DROP, DatabaseAction.RENAME)
-        or command.name == transactions.settings.context.database
-    ):
-        return await in_store()
-    entry = find_database((await transactions.current_catalog()).table, command.name)
-    if entry is not None and not command.options.get("force"):
-        await _wait_until_unused(transactions.user, command.name, database_def(entry).namespace)
+    is_missing = (
+        command.action == DatabaseAction.DROP
+        and find_database((await transactions.current_catalog()).table, command.name) is None
+    )
     result = await in_store()
-    # A missing database was no error, so the statement has IF EXISTS.
-    if entry is None:
+    if is_missing:  # that was no error, so the statement has IF EXISTS
         warn("NOTICE", "00000", f'database "{command.name}" does not exist, skipping')
-    elif command.action == DatabaseAction.DROP:
-        await transactions.user.link.call(FindSessions(database_def(entry).namespace, terminates=True))
     return result
-
-
-async def _wait_until_unused(user: UserState, name: str, namespace: str) -> None:
-    for _ in range(EXIT_POLLS):
-        if not await user.link.call(FindSessions(namespace, terminates=False)):
-            return
-        await user.tasks.sleep(POLL_S)
-    raise BadRequest(f'database "{name}" is being accessed by other users', sqlstate="55006")

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD
+from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.sessions import databases
@@ -24,6 +25,7 @@ from nodes.gateway.sessions.handler import ProtocolHandler
 from nodes.gateway.sessions.notifications import NotificationHub
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.requests import Requester
+from nodes.messages import SessionsRequest, SessionsResponse
 from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
 from txstore.errors import StoreError
@@ -64,6 +66,8 @@ class SessionManager:
         self._hub = NotificationHub(Requester(gateway, RunQueue(self._scheduler), 0))
         self._is_stopping = False
         self._is_leaving = False
+        self._catalog_version = 0  # the last one in which the sessions' databases were looked up
+        gateway.handlers[SessionsRequest] = self._on_sessions_request
 
     def receive(self, connection: object, items: list[Any], send_batch: SendBatch) -> None:
         """Takes a batch of `relay.ToNode`. `send_batch` answers on the same connection. No session runs within this
@@ -91,6 +95,8 @@ class SessionManager:
         if is_leaving and not self._is_leaving:
             self._drain()
         self._is_leaving = is_leaving
+        if self._gateway.catalog.version != self._catalog_version:
+            self._end_without_database()
         silent_ticks = max(SILENT_MS, self._host.constants.interactive_idle_ms) // TICK_MS
         for server in list(self._servers.values()):
             if self._host.now - server.heard_at <= silent_ticks:
@@ -119,6 +125,25 @@ class SessionManager:
             self._on_heartbeat(server)  # its batch has the new list of nodes, which shows this one as leaving
             for session in server.sessions.values():
                 session.terminate_when_idle(f"terminating connection because n{self._host.node} leaves the cluster")
+
+    # -- databases
+
+    def _on_sessions_request(self, sender: int, request: SessionsRequest) -> None:
+        """Tells a gateway that drops or renames a database how many sessions this node has in it."""
+        sessions = [session for session in self._sessions() if session.settings.context.database == request.database]
+        for session in sessions if request.terminates else ():
+            session.terminate(relay.ADMIN_COMMAND)
+        self._host.send(sender, GATEWAY, SessionsResponse(request.request_id, len(sessions)))
+
+    def _end_without_database(self) -> None:
+        """Ends the sessions that have begun while their database was being dropped or renamed."""
+        self._catalog_version = self._gateway.catalog.version
+        for session in self._sessions():
+            if not databases.exists(self._gateway, session.settings.context):
+                session.terminate("terminating connection because its database was dropped or renamed")
+
+    def _sessions(self) -> list[SqlSession]:
+        return [session for server in self._servers.values() for session in server.sessions.values()]
 
     # -- links
 
@@ -168,7 +193,7 @@ class SessionManager:
             if isinstance(item, relay.Cancel):
                 session.cancel()
             else:  # only Terminate is left
-                session.terminate(relay.ADMIN_COMMAND)
+                session.terminate(item.reason)
 
     # -- sessions
 
@@ -221,7 +246,6 @@ class SessionManager:
         except (FatalError, StoreError) as error:
             server.link.send(relay.Refused(request.pid, str(error)))
             raise
-        server.link.send(relay.Opened(request.pid, database.namespace))
         channel.send(messages.framed(b"K", request.cancel_key))  # BackendKeyData
         await ProtocolHandler(channel, session).run()
 

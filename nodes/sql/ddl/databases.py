@@ -35,6 +35,7 @@ from nodes.sql.ddl.planner import (
     MAX_CHANGE_BYTES,
     DdlPlan,
     DdlRequest,
+    VacatedDatabase,
     lock_namespace,
     planned_change,
     preempt_all,
@@ -93,13 +94,13 @@ class DatabasePlanner:
         if command.action in (DatabaseAction.DROP, DatabaseAction.RENAME):
             self._refuse_restricted(old)
         if command.action == DatabaseAction.DROP:
-            return self._drop(old)
+            return self._vacating(self._drop(old))
         if ACCESS_OPTION in command.options and self._request.context.is_mover:
             return self._set_access(old, _access(command.options))
         if "unicode" in command.options and self._request.is_restore:
             return self._set_locale(old, DEFAULT_LOCALE if _boolean(command.options, "unicode", False) else Locale())
         if command.action == DatabaseAction.RENAME:
-            return self._rename(old, command.value or "")
+            return self._vacating(self._rename(old, command.value or ""))
         return self._change([database_entry(command.name, self._altered(database_def(old)), old)])
 
     def _require_member(self, role: int, message: str) -> None:
@@ -194,6 +195,11 @@ class DatabasePlanner:
         if before.access == DatabaseAccess.OPEN:
             lock_namespace(plan.planned, before.namespace)
         return plan
+
+    def _vacating(self, plan: DdlPlan) -> DdlPlan:
+        """Makes a plan wait for the sessions in its database. A mover ends them, because it has closed that."""
+        is_forced = bool(self._command.options.get("force")) or self._request.context.is_mover
+        return replace(plan, vacated=VacatedDatabase(self._command.name, is_forced))
 
     def _drop(self, old: TableDef) -> DdlPlan:
         if database_def(old).is_template:

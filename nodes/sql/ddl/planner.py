@@ -326,6 +326,13 @@ class Fill(msgspec.Struct, array_like=True):
     after: str = ""
 
 
+class VacatedDatabase(msgspec.Struct, array_like=True, frozen=True):
+    """A database that must have no SQL sessions before it is dropped or renamed. If it `is_forced`, they are ended."""
+
+    name: str
+    is_forced: bool
+
+
 class DdlPlan(msgspec.Struct, array_like=True):
     """Says what the gateway must do next for a `DdlRequest`.
 
@@ -349,6 +356,7 @@ class DdlPlan(msgspec.Struct, array_like=True):
     truncated: list[IndexedTable] = []  # the request only deletes their rows
     fill: Fill | None = None
     warnings: list[dict[str, str]] = []  # as in `Result.notices`
+    vacated: VacatedDatabase | None = None
 
 
 def plan_change(

@@ -10,5 +10,6 @@ It does TLS and the log-in, and after that only passes bytes on (docs/architectu
 | `links.py` | keeps a link to each node, and chooses one for a new session |
 | `relay.py` | passes on the bytes of one client |
 | `users.py`, `roles.py` | read and change Django's users |
+| `revocation.py` | ends the sessions of users whose access was taken away |
 | `activity.py`, `admin_client.py` | list, cancel and end connections |
 """

@@ -148,8 +148,6 @@ class Link:
         match item:
             case NodeState():
                 self.state = item
-            case relay.Opened(pid, namespace) if pid in self.relays:
-                self.relays[pid].namespace = namespace
             case relay.Refused(pid, reason) if pid in self.relays:
                 self.relays[pid].channel.log_refusal(reason)
             case relay.SessionList(states) if self._listing is not None:

@@ -40,12 +40,12 @@ class Relay(asyncio.Protocol):
     `is_answered` then becomes True. It becomes False if the link fails before, and another node may be tried.
     """
 
-    def __init__(self, link: NodeLink, channel: FrontendChannel, request: relay.Open) -> None:
+    def __init__(self, link: NodeLink, channel: FrontendChannel, request: relay.Open, stamp: str) -> None:
         self.link = link
+        self.stamp = stamp  # see revocation.py
         self.pid = request.pid
         self.account = request.account
         self.database = request.database
-        self.namespace: str | None = None  # of its database, once the node has opened the session
         self.address = channel.address
         self.port = 0  # of the client, once this has its connection
         self.is_encrypted = channel.is_encrypted
@@ -68,9 +68,9 @@ class Relay(asyncio.Protocol):
         """Cancels the session's running statement."""
         self.link.send(relay.Cancel(self.pid))
 
-    def terminate(self) -> None:
+    def terminate(self, reason: str = relay.ADMIN_COMMAND) -> None:
         """Asks the node to end the session with a fatal error."""
-        self.link.send(relay.Terminate(self.pid))
+        self.link.send(relay.Terminate(self.pid, reason))
 
     def close(self) -> None:
         """Ends the session, and the connection if it has taken that over."""

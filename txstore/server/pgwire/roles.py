@@ -16,8 +16,10 @@ from txstore.protocol.lexer import tokenize
 from txstore.protocol.relay import EditRoles
 from txstore.server.accounts import actors, scram
 from txstore.server.models import Via
+from txstore.server.pgwire import revocation
+from txstore.server.pgwire.relay import Relay
 from txstore.server.roles.editor import RoleChange, RoleEditor
-from txstore.server.state import follower, roles
+from txstore.server.state import roles
 
 Edit = Callable[[RoleEditor], None]  # a parsed statement, which runs again after a conflict with another host
 
@@ -29,8 +31,8 @@ _ALWAYS_TRUE = (
 _REFUSED = ("noinherit", "createrole", "replication", "bypassrls", "connection limit", "valid until", "admin", "sysid")
 
 
-def run(request: EditRoles) -> list[str]:
-    """Runs one statement, and returns its notices. Raises StoreError."""
+def run(request: EditRoles, session: Relay) -> list[str]:
+    """Runs one statement of the session, and returns its notices. Raises StoreError."""
     # Parsing includes the slow hashing of a password, so it comes before the transaction.
     tokens = TokenStream(
         SqlCommand(request.sql, request.start, CommandKind.UTILITY, "", tokens=tuple(tokenize(request.sql)))
@@ -45,7 +47,7 @@ def run(request: EditRoles) -> list[str]:
 
     actor = actors.Actor(request.account.name, Via.SQL, request.address, request.account.id)
     with actors.find_actor.set(lambda: actor):
-        notices = follower.change(apply)
+        notices = revocation.change_as(session, apply)
     try:
         # The nodes check privileges against their own list of roles.
         roles.publish()

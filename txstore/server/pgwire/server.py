@@ -18,7 +18,7 @@ from django.conf import settings
 
 from nodes.hangs import send_heartbeat
 from nodes.pgwire.errors import ClientDisconnected, FatalError
-from txstore.errors import BadRequest, StoreError
+from txstore.errors import BadRequest, StoreError, Unavailable
 from txstore.protocol import relay
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import Account
@@ -34,6 +34,7 @@ from txstore.server.pgwire.channel import FrontendChannel
 from txstore.server.pgwire.cumulative_views import CUMULATIVE_SETS, CumulativeViews
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
+from txstore.server.pgwire.revocation import Revoker
 from txstore.server.pgwire.statistics_views import StatisticsViews
 from txstore.server.pgwire.table_views import TableViews
 from txstore.server.state import follower
@@ -80,6 +81,7 @@ class PgwireServer:
         listener = await loop.create_server(
             partial(FrontendChannel, self._on_opened), address, port, backlog=MAX_SQL_CONNECTIONS
         )
+        revoking = asyncio.create_task(Revoker(self._links).run())
         beats = itertools.count()
         while not stopping.is_set():
             if next(beats) % DISCOVERY_BEATS == 0:
@@ -90,6 +92,7 @@ class PgwireServer:
             with suppress(TimeoutError):
                 await asyncio.wait_for(stopping.wait(), relay.HEARTBEAT_S)
         listener.close()
+        revoking.cancel()
         self._links.close()
 
     def _on_opened(self, channel: FrontendChannel) -> None:
@@ -130,7 +133,7 @@ class PgwireServer:
             return
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
-                while not await self._open_session(channel, login.account, parameters):
+                while not await self._open_session(channel, login, parameters):
                     pass
         except TimeoutError:
             raise FatalError(f"no node has opened the session within {OPEN_TIMEOUT_S:.0f} seconds", "57P03") from None
@@ -152,9 +155,10 @@ class PgwireServer:
                 async with asyncio.timeout(CANCEL_TIMEOUT_S), self._cancelling.setdefault(address, asyncio.Lock()):
                     await admin_client.signal(admin_client.AdminCommand.CANCEL, pid)
 
-    async def _open_session(self, channel: FrontendChannel, account: Account, parameters: dict[str, str]) -> bool:
+    async def _open_session(self, channel: FrontendChannel, login: users.Login, parameters: dict[str, str]) -> bool:
         """Opens a session in the best node. Returns False if that node has failed before it answered."""
         link = await self._links.choose()
+        account = login.account
         self._admit(account)
         pid = 0
         while not pid or self._links.find(pid) is not None:
@@ -163,7 +167,7 @@ class PgwireServer:
         endpoints = relay.Endpoints(channel.address, channel.server_address, channel.server_port, self._start_ms)
         initial_settings = startup.startup_settings(parameters)
         request = relay.Open(pid, account, database, initial_settings, admin_client.cancel_key(pid), endpoints)
-        session = Relay(link, channel, request)
+        session = Relay(link, channel, request, login.stamp)
         try:
             return await session.is_answered
         except asyncio.CancelledError:
@@ -195,14 +199,11 @@ class PgwireServer:
             case relay.CheckAccount(account):
                 return await users.recheck(account)
             case relay.EditRoles(account):
-                return await users.edit_roles(account, partial(roles.run, question))
+                if (session := self._links.find(question.pid)) is None:
+                    raise Unavailable("the client has gone, so nothing was changed")
+                return await users.edit_roles(account, partial(roles.run, question, session))
             case relay.SignalBackend():
                 return await self._signal(question)
-            case relay.FindSessions(namespace, terminates):
-                sessions = [session for session in self._links.relays() if session.namespace == namespace]
-                for session in sessions if terminates else ():
-                    session.terminate()
-                return len(sessions)
 
     async def _signal(self, request: relay.SignalBackend) -> bool:
         """Serves pg_cancel_backend or pg_terminate_backend, here or on another server.

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.relay import Account
 from txstore.protocol.roles import FIRST_USER, role_name
-from txstore.server.accounts import scram
+from txstore.server.accounts import scram, stamps
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.models import RoleOptions
 from txstore.server.pgwire.channel import FrontendChannel
@@ -35,14 +35,11 @@ _edit_locks = WeakValueDictionary[int, asyncio.Lock]()  # by user
 
 
 class Login(NamedTuple):
-    """A user's account for a log-in, with the SCRAM verifier of the password, or None if there is none."""
+    """A user's account for a log-in, with the SCRAM verifier of its password, if any, and its stamp (revocation.py)."""
 
     account: Account
     verifier: scram.Verifier | None
-
-    @property
-    def identity(self) -> object:
-        return self.account.id, self.verifier
+    stamp: str = ""
 
 
 class LoginQueue:
@@ -105,7 +102,10 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
     replica.require_current_users()
-    user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
+    matching = DjangoUser.objects.filter(is_active=True, **condition)
+    # The stamp is read first, so that an old password never comes with the stamp of a new one.
+    stamp_by_user = stamps.stamps_of(list(matching.values_list("pk", flat=True)))
+    user = matching.filter(pk__in=stamp_by_user).select_related("sqlpassword").first()
     if user is None:
         follower.require_filled()
         return None
@@ -139,7 +139,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
         user.is_superuser,
         is_unconfirmed,
     )
-    return Login(account, scram.verifier_of(user))
+    return Login(account, scram.verifier_of(user), stamp_by_user[user.pk])
 
 
 async def recheck(account: Account) -> Account:

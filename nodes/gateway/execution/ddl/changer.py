@@ -21,6 +21,7 @@ from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.backfills import Backfiller
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
+from nodes.gateway.execution.ddl.vacating import vacate
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
@@ -127,6 +128,8 @@ class SchemaChanger:
         """Carries out the next stage. Returns True if the change is complete, and False if it must be planned again."""
         if plan.truncated:
             return await self._truncate(plan)
+        if plan.vacated is not None and not self._locked:  # nobody must queue behind this wait
+            await vacate(self._gateway, plan.vacated, self.deadline)
         if not await self.secure(plan):
             return False
         await self._access.with_verified_errors(self._run_pending_checks(set(plan.planned.change.ids)), self.deadline)

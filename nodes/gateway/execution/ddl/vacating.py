@@ -1,0 +1,40 @@
+"""Waits until a database has no SQL sessions, before it is dropped or renamed.
+
+Sessions live in the gateways, so it asks all nodes, and thereby covers all SQL servers. A node that is out of reach
+counts as having none, because the SQL servers end the sessions of such a node. A session that begins after the last
+question is ended by its own node (nodes/gateway/sessions/manager.py).
+"""
+
+from __future__ import annotations
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.services import Services
+from nodes.sql.ddl.planner import VacatedDatabase
+from txstore.errors import BadRequest
+
+WAIT_TICKS = 5_000 // TICK_MS  # as in PostgreSQL, the sessions get five seconds to end
+
+
+async def vacate(gateway: Services, database: VacatedDatabase, deadline: int) -> None:
+    """Returns once no node has a session in the database. Raises BadRequest if some stay."""
+    host = gateway.host
+    until = min(host.now + WAIT_TICKS, deadline)
+    while count := await _count_sessions(gateway, database):
+        if host.now >= until:
+            sessions = "is 1 other session" if count == 1 else f"are {count} other sessions"
+            detail = {"more": f"There {sessions} using the database."}
+            message = f'database "{database.name}" is being accessed by other users'
+            raise BadRequest(message, sqlstate="55006", detail=detail)
+
+
+async def _count_sessions(gateway: Services, database: VacatedDatabase) -> int:
+    answers = list[Future[int]]()
+    for node in gateway.host.nodes():
+        answer: Future[int] = Future()
+        answers.append(answer)
+        gateway.rpc.count_sessions(node, database, gateway.host.now + WAIT_TICKS, answer.resolve)
+    total = 0
+    for answer in answers:
+        total += await answer
+    return total
