@@ -136,17 +136,23 @@ class RandomSeed(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Decides the random values of a statement, so that it draws the same ones if it runs again.
 
     `for_numbers` seeds random(), and `for_secrets` the values that must not be guessed or repeated, such as UUIDs. The
-    gateway chooses each part that is empty.
+    gateway chooses each part that is empty. `clock_readings` has what clock_timestamp() has returned before the
+    statement used a table, in microseconds since 1970.
     """
 
     for_numbers: str = ""
     for_secrets: str = ""
+    clock_readings: tuple[int, ...] = ()
 
     @property
     def parts(self) -> list[str]:
         return [self.for_numbers, self.for_secrets]
 
+    def completed(self, fresh: str) -> RandomSeed:
+        return RandomSeed(self.for_numbers or fresh, self.for_secrets or fresh, self.clock_readings)
+
     def without_secrets(self) -> RandomSeed:
+        """Returns the part that a client may choose."""
         return RandomSeed(self.for_numbers)
 
 

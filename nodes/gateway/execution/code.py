@@ -91,7 +91,7 @@ class CodeExecutor(ExternalExecutor):
         self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs
-        self._clock_readings: list[int] = []  # the next run gets these times again
+        self._clock_readings = list(self._gathered.random_seed.clock_readings)  # the next run gets these times again
         self._has_guessed = False  # it has taken values of sequences before its first run
 
     async def _run_and_check(self) -> GatherResult:
@@ -229,6 +229,7 @@ class CodeExecutor(ExternalExecutor):
             self._ranges = None
         self._plan = self._gathered.plan = run.plan
         self._clock_readings = run.result.clock_readings
+        self._keep_for_restart(self._clock_readings[: run.readings_before_tables])
         self._scan_count += len(run.plan.scans)
         self._gathered.entries = run.entries
         self._discovery = run.discovery

@@ -56,7 +56,7 @@ from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, 
 from nodes.workers.tasks import results_too_large
 from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
-from txstore.protocol.requests import Isolation, RandomSeed, Result, Results, Statement
+from txstore.protocol.requests import Isolation, Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode  # splits an encoded list without decoding its items
 
@@ -383,8 +383,7 @@ class Executor:
                 bound.fragments = {}  # they would lock what they search
                 has_several_queries |= gathered.plan.runs_code
                 # The seed is fixed here, so that a run in a new snapshot gets the same random values.
-                fresh = self._gateway.statements.seed().hex()
-                gathered.random_seed = RandomSeed(*[part or fresh for part in gathered.random_seed.parts])
+                gathered.random_seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
         return await self._in_snapshot(access, partial(self._run_with_same_values, bounds), has_several_queries)
 
     async def _run_with_same_values(self, bounds: list[BoundStatement]) -> Results:

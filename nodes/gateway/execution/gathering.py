@@ -70,7 +70,7 @@ from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RandomSeed, Result
+from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, Result
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard, for a write that runs page by page
@@ -419,6 +419,8 @@ class GatherExecutor:
             # The times of the new rows stay. But among several rows, DO UPDATE could get one from before its lock.
             if outcome.row_count <= 1 or "update" not in identifiers_in(plan.sql):
                 work.clock_readings = outcome.clock_readings
+            if not plan.tables:
+                self._keep_for_restart(outcome.clock_readings)
             if outcome.is_stale:
                 raise StalePlan(0)
             if outcome.error is not None and is_overflow(outcome.error):
@@ -439,6 +441,11 @@ class GatherExecutor:
             raise _RetrySkipLocked(LIMIT_GROWTH)  # the cause may be that a subquery has found too few rows
         await self._lock_marked(outcome, rows)
         return await self._conclude(outcome, ranges)
+
+    def _keep_for_restart(self, clock_readings: list[int]) -> None:
+        """Lets the statement read these times again if it restarts, as a write or with an advisory lock."""
+        gathered = self._gathered
+        gathered.random_seed = msgspec.structs.replace(gathered.random_seed, clock_readings=tuple(clock_readings))
 
     def _note_row_marks(self) -> None:
         """Notes which scans of a snapshot need locks on their rows afterwards, and which tables will be written.
@@ -517,7 +524,7 @@ class GatherExecutor:
             stopped.drawn = ranges.blocks()
             # The next run repeats random(), but gets new secrets, such as UUIDs. Code could otherwise learn them in
             # advance, by passing them out in the key of the lock.
-            stopped.seed = self._gathered.random_seed.without_secrets()
+            stopped.seed = msgspec.structs.replace(self._gathered.random_seed, for_secrets="")
         else:
             await ranges.store_setval(outcome.seq_states)
         if outcome.error is not None:
@@ -549,6 +556,7 @@ class GatherExecutor:
         work.as_json = bound.from_json and is_last and not bound.is_explained
         work.as_text = bound.as_text
         work.random_key = self._random_key(seed)
+        work.clock_readings = list(self._gathered.random_seed.clock_readings)
         work.is_dry_run = bound.is_explained
         work.explains = explains
         work.explain_format = bound.explain_format
@@ -569,7 +577,7 @@ class GatherExecutor:
         `fresh` fills in the parts of the seed that are still empty.
         """
         gathered = self._gathered
-        gathered.random_seed = RandomSeed(*[part or fresh.hex() for part in gathered.random_seed.parts])
+        gathered.random_seed = gathered.random_seed.completed(fresh.hex())
         key = b""
         for purpose, part in zip(("numbers", "secrets"), gathered.random_seed.parts, strict=True):
             message = msgspec.msgpack.encode([purpose, self._reads.user, part, self._written_pages, gathered.page])

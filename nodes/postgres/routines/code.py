@@ -18,6 +18,7 @@ value, only to learn how many real values the gateway must take.
 from __future__ import annotations
 
 import re
+import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -40,6 +41,7 @@ from nodes.postgres.execution.external import EvaluateExternal, ExternalEvaluati
 from nodes.postgres.planning.analysis import refuse_physical
 from nodes.postgres.planning.creation import refuse_other_sessions
 from nodes.postgres.planning.permission_checks import acting_roles, refuse_explaining_barriers
+from nodes.postgres.routines import withholding
 from nodes.postgres.routines.locking import TableLockRequest, lock_timeout_ms
 from nodes.postgres.routines.nested_privileges import NestedPrivileges
 from nodes.postgres.routines.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
@@ -51,7 +53,7 @@ from nodes.sql import routines, sequences, tree
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.nested import Executions, NestedPlanner
+from nodes.sql.gather.nested import Executions, NestedPlanner, is_read_whole
 from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
@@ -113,6 +115,14 @@ class Discovery(msgspec.Struct, array_like=True):
     # The messages of failed row locks, which the run raises in the nested statement with that `Scan.planning`. It is
     # None until the code may have to catch such an error.
     lock_errors: dict[int, str] | None = None
+    is_guarded: bool = False  # see withholding.py
+    # The names of tables that a guarded statement need not close. Its caller has no code, and its own plan scans them.
+    never_closed: set[str] = set()
+
+    def open_tables(self, plan: GatherPlan) -> set[str]:
+        """Returns the names of the tables that a guarded run may scan, even if its caller may not read them."""
+        whole = {stored.table.name for at, stored in enumerate(plan.tables) if is_read_whole(at, self.known)}
+        return whole | self.never_closed
 
     @property
     def omits_details(self) -> bool:
@@ -268,6 +278,11 @@ class _Run(Evaluation):
             words = set[str]().union(*[routines.names_in(routine.script) for routine in self._code])
             if words == earlier_words:
                 break
+        if not database.is_admin:
+            written = {self._plan.tables[at].table.name for at in self._plan.written}
+            if self._discovery.is_block or withholding.has_own_code(database, reached, written):
+                self._discovery.is_guarded = True
+                self._discovery.never_closed = set()
         may_run_ddl = (
             self._discovery.is_block or "execute" in words or any(is_recorded(routine.script) for routine in self._code)
         )
@@ -388,7 +403,10 @@ class _Run(Evaluation):
         }
         if discovery.lock_errors is not None:
             settings["txstore.lock_errors"] = as_json(discovery.lock_errors)
+        if discovery.is_guarded:
+            settings["txstore.salt"] = quote_literal(secrets.token_hex())
         script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
+        closed = self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
         self._recorder.refuse_times(connection.rows("; ".join([OWN_TIMES_SQL, "SAVEPOINT code", *script]))[0])
@@ -402,7 +420,7 @@ class _Run(Evaluation):
             connection.sandbox = Sandbox()
             self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
             if connection.is_open:
-                self._end_code(ending, free)
+                self._end_code(ending, free, closed)
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
@@ -410,6 +428,20 @@ class _Run(Evaluation):
         elif self._deferred and self._written:
             self._capture_events()
         return result
+
+    def _close_tables(self) -> str:
+        """Closes the tables that a guarded run must not scan yet. Returns their ids as an array, or "".
+
+        That is needless while the run has no row that is withheld from its caller.
+        """
+        database = self._database
+        tables = [stored.table for stored in self._plan.tables]
+        if not self._discovery.is_guarded or not any(withholding.is_withheld(database, table) for table in tables):
+            return ""
+        others = filter(None, map(database.entries.table, self._ids.keys() - self._discovery.open_tables(self._plan)))
+        ids = [self._ids[table.name] for table in others if withholding.is_withheld(database, table)]
+        database.count_dead_entries(len(ids))
+        return self._aside(f"CALL txstore_close_tables({_ids(ids)}, true)")[0][0] if ids else ""
 
     # -- after the statement
 
@@ -429,10 +461,10 @@ class _Run(Evaluation):
         self._database.connection.run("SET LOCAL search_path = pg_catalog")
         return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
 
-    def _end_code(self, ending: str, free: list[Result]) -> None:
-        """Runs `ending`, which switches the reports off. Then it notes the sequences that the code has used, and moves
-        the rows that SKIP LOCKED has chosen from `peeked` to the outcome. `free` has the rows of these tables from
-        before the run.
+    def _end_code(self, ending: str, free: list[Result], closed: str) -> None:
+        """Runs `ending`, which switches the reports off, and opens the `closed` tables. Then it notes the sequences
+        that the code has used, and moves the rows that SKIP LOCKED has chosen from `peeked` to the outcome. `free` has
+        the rows of these tables from before the run.
         """
         connection = self._database.connection
         try:
@@ -440,6 +472,8 @@ class _Run(Evaluation):
         except StoreError:  # a plan that stays cached could later run without being reported
             connection.close()
             raise
+        if closed:
+            self._aside(f"CALL txstore_close_tables('{closed}', false)")
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
         peeked = self._discovery.peeked
         self._discovery.peeked = {}
@@ -570,7 +604,7 @@ class _Dependencies:
         outcome = self._outcome
         discovery = self._discovery
         assumed = _assumptions(self._plan, discovery)
-        statements = self._permitted(self._statements())
+        statements, has_met_closed_table = self._until_closed_table(self._permitted(self._statements()))
         versions = self._versions()
         planner.known = set(discovery.known)
         planner.peeks_all = discovery.peeks_all
@@ -594,7 +628,7 @@ class _Dependencies:
         outcome.readings_before_writes = self._recorder.readings_before_writes
         outcome.readings_before_tables = min(readings_before, default=None)
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
-        outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
+        outcome.is_complete = assumed == _assumptions(planner.plan, discovery) and not has_met_closed_table
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
@@ -696,6 +730,26 @@ class _Dependencies:
         if privileges.refusal:  # it comes before any other
             self._refusal = NotSupported(privileges.refusal)
         return statements[:count]
+
+    def _until_closed_table(
+        self, statements: list[tuple[Node, Executions]]
+    ) -> tuple[list[tuple[Node, Executions]], bool]:
+        """Returns the statements up to the first one that scans a closed table, and whether there is one
+        (withholding.py). That one loses its executions, so that its whole tables are read.
+        """
+        database = self._database
+        discovery = self._discovery
+        if not (database.is_admin or discovery.is_guarded) and withholding.computes_with_results(
+            database, self._recorder.query
+        ):
+            discovery.is_guarded = True
+            discovery.never_closed = {entry.name for entry in map(database.entry_of, self._recorder.outermost) if entry}
+        open_tables = discovery.open_tables(self._plan) if discovery.is_guarded else set()
+        for at, (statement, _) in enumerate(statements if discovery.is_guarded else ()):
+            scanned = withholding.scanned_tables(database, statement)
+            if any(table.name not in open_tables and withholding.is_withheld(database, table) for table in scanned):
+                return [*statements[:at], (statement, None)], True
+        return statements, False
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
         """Returns the rows that the run has tried to write, by the position of their table, or None if they are

@@ -43,3 +43,11 @@ CREATE FUNCTION pg_catalog.txstore_denied(wanted json) RETURNS TABLE (statement 
         WHERE NOT CASE name WHEN 'DELETE' THEN has_table_privilege((w ->> 1)::oid, (w ->> 2)::oid, name)
             ELSE has_any_column_privilege((w ->> 1)::oid, (w ->> 2)::oid, name) END;
 END $$;
+
+-- Closes these tables, so that PostgreSQL plans a scan but does not start it, or opens them (routines/withholding.py).
+-- It returns those that have changed, because a materialized view may have been unfilled before.
+CREATE PROCEDURE pg_catalog.txstore_close_tables(INOUT ids oid[], closes bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    WITH changed AS (UPDATE pg_class SET relispopulated = NOT closes WHERE oid = ANY(ids) AND relispopulated = closes RETURNING oid)
+    SELECT ARRAY(TABLE changed) INTO ids;
+END $$;

@@ -11,6 +11,7 @@ END $$;
 -- Anybody may call this aggregate, but not its parts. The first one reads the key as the superuser, and the second
 -- runs as the caller. So a role gets only its own values, and never those that a definer will get in the next run.
 -- random() serves as a counter that no exception sets back. The stack of calls keeps the functions of one owner apart.
+-- Where the caller could remember a definer's values from an earlier run, each run has another salt for them.
 CREATE FUNCTION pg_catalog.txstore_with_random_key(state bytea) RETURNS bytea SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ DECLARE stack text; BEGIN
     GET DIAGNOSTICS stack = PG_CONTEXT;
@@ -18,7 +19,11 @@ CREATE FUNCTION pg_catalog.txstore_with_random_key(state bytea) RETURNS bytea SE
         || sha256(float8send(random()) || float8send(random()) || textsend(stack));
 END $$;
 CREATE FUNCTION pg_catalog.txstore_hash_with_role(state bytea) RETURNS bytea STABLE LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN RETURN sha256(state || namesend(CURRENT_USER)); END $$;
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE is_caller bool := CURRENT_USER = pg_get_userbyid(nullif(txstore_real_current_setting('txstore.role', true), '')::oid);
+    salt text := CASE WHEN NOT is_caller THEN txstore_real_current_setting('txstore.salt', true) END; BEGIN
+    RETURN sha256(state || namesend(CURRENT_USER) || textsend(coalesce(salt, '')));
+END $$;
 REVOKE EXECUTE ON FUNCTION txstore_with_random_key, txstore_hash_with_role FROM PUBLIC;
 CREATE AGGREGATE pg_catalog.txstore_keyed_hash(*) (
     STYPE = bytea, SFUNC = txstore_with_random_key, FINALFUNC = txstore_hash_with_role);

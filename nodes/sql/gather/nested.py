@@ -193,7 +193,7 @@ class NestedPlanner(GatherPlanner):
 
     def add_table(self, table: int, clock_readings: int, locks: bool = False) -> None:
         """Adds a scan of the whole table at this position in the plan. With `locks`, it locks the rows for update."""
-        if self._is_new(scans := [Scan(table, writes=locks or table in self.operations, has_row_mark=locks)]):
+        if self._is_new(scans := [_whole(table, locks or table in self.operations, locks)]):
             self._append(scans, set(), clock_readings)
 
     def finish(self) -> None:
@@ -209,7 +209,7 @@ class NestedPlanner(GatherPlanner):
     def _is_new(self, scans: list[Scan]) -> bool:
         """Returns whether the hash of these scans was not `known`, and adds it."""
         count = len(self.known)
-        self.known.add(hashlib.blake2b(msgspec.msgpack.encode(scans), digest_size=16).digest())
+        self.known.add(_hash_of(scans))
         return len(self.known) > count
 
     def _append(self, scans: list[Scan], covered: set[int], clock_readings: int) -> None:
@@ -331,6 +331,20 @@ class NestedPlanner(GatherPlanner):
                     other_scan.writes = other_scan.writes or scan.writes
         if not self.peeks_all and (top_n := collector.top_n_skip_locked(nodes)):
             _take_first(collector.scans[top_n.scan], top_n)
+
+
+def is_read_whole(table: int, known: set[bytes]) -> bool:
+    """Returns whether the `known` hashes have a scan that `add_table` has made for the table at this position."""
+    ways = (False, False), (True, False), (True, True)
+    return any(_hash_of([_whole(table, writes, locks)]) in known for writes, locks in ways)
+
+
+def _whole(table: int, writes: bool, locks: bool) -> Scan:
+    return Scan(table, writes=writes, has_row_mark=locks)
+
+
+def _hash_of(scans: list[Scan]) -> bytes:
+    return hashlib.blake2b(msgspec.msgpack.encode(scans), digest_size=16).digest()
 
 
 def _take_first(scan: Scan, top_n: TopN) -> None:

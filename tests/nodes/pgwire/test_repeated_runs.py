@@ -142,6 +142,17 @@ def test_a_value_of_chance_finds_rows_as_often_as_they_exist(connection, source)
     assert sum(connection.execute("SELECT wins()").fetchone()[0] for _ in range(21)) >= 3
 
 
+def test_a_statement_that_restarts_keeps_the_times_that_it_has_read(connection):
+    """The query restarts as a write, and then for its lock. With other times it would write only by a rare chance."""
+    body = """DECLARE n int := hashtext(clock_timestamp()::text); BEGIN
+        IF n & 1 = 0 THEN RETURN false; END IF; INSERT INTO calls VALUES (n); PERFORM pg_advisory_xact_lock(n);
+        RETURN true; END"""
+    connection.execute(f"CREATE TABLE calls (n int); {function('ring() RETURNS bool', body)}")
+    rings = sum(connection.execute("SELECT ring()").fetchone()[0] for _ in range(40))
+    assert connection.execute("SELECT count(*) FROM calls").fetchone()[0] == rings > 2
+    connection.execute("SELECT pg_advisory_xact_lock(hashtext(clock_timestamp()::text))")
+
+
 def test_an_upsert_keeps_the_key_that_the_clock_has_chosen(connection):
     connection.execute("CREATE TABLE slots (id int PRIMARY KEY); INSERT INTO slots SELECT generate_series(8, 255)")
     upsert = "INSERT INTO slots VALUES (hashtext(clock_timestamp()::text) & 255) ON CONFLICT DO NOTHING"
