@@ -118,7 +118,7 @@ def by_keywords(words: list[str]) -> Syntax | None:
         return Syntax(CommandKind.READ, "EXPLAIN")
     if words[:2] == ["set", "constraints"]:
         return Syntax(CommandKind.READ, "SET CONSTRAINTS")
-    if words[:3] in (["alter", "system", "roles"], ["alter", "system", "privileges"]):  # only the store has these
+    if words[:3] in [["alter", "system", word] for word in ("roles", "privileges", "adopt", "move")]:  # the store's own
         return Syntax(CommandKind.DDL, "ALTER SYSTEM", is_supported_ddl=True, changes_privileges=True)
     return Syntax(CommandKind.UTILITY, first.upper()) if first in SESSION_KEYWORDS else None
 

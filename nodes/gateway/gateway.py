@@ -44,7 +44,7 @@ from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
-from nodes.gateway.temporary import TempSchemaSweeper
+from nodes.gateway.temporary import TemporarySweeper
 from nodes.messages import (
     ForwardRequest,
     ForwardResponse,
@@ -105,7 +105,7 @@ class Gateway(Services):
         self.feeds = FeedServer(self)
         self._deadlocks = DeadlockHandler(self, self.interactive, self.requests)
         self._sweeper = StagedEntrySweeper(self)
-        self._temp_sweeper = TempSchemaSweeper(self)
+        self._temp_sweeper = TemporarySweeper(self)
         self._heartbeats = HeartbeatSender(self)
         self.handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),

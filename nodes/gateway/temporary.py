@@ -1,10 +1,10 @@
-"""Drops the temporary schemas of SQL sessions that have ended without doing that (decision 023).
+"""Drops the temporary schemas of SQL sessions (decision 023), and the hidden databases of restores
+(txstore/protocol/restoring.py), if these have ended without doing that.
 
-A session keeps its temporary tables in a schema of its own. While it lives, it holds a named lock for that schema
-(docs/architecture/16-locks.md), which expires if its node dies.
+While a session or a restore lives, it holds a named lock (docs/architecture/16-locks.md), which expires if it dies.
 
-*Invariant*: a session has the lock of its schema before the schema exists, and never takes it a second time. So a
-schema whose lock is free has no session, and will not get one.
+*Invariant*: it has that lock before its schema or database exists, and never takes it a second time. So what belongs to
+a free lock has no user, and will not get one.
 """
 
 from __future__ import annotations
@@ -16,17 +16,17 @@ from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.sql.databases import all_databases, database_def
-from nodes.sql.schema import EntryKind
+from nodes.sql.schema import EntryKind, quote
 from txstore.errors import StoreError
-from txstore.protocol import library_sql, temporary
+from txstore.protocol import library_sql, restoring, temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import Request, Statement, StatementContext
 
 SWEEP_TICKS = 10_000 // TICK_MS
 
 
-class TempSchemaSweeper:
-    """Looks for abandoned temporary schemas every ten seconds, and drops them.
+class TemporarySweeper:
+    """Looks for abandoned temporary schemas and hidden databases every ten seconds, and drops them.
 
     It works only on the node that leads `s0`.
     """
@@ -50,18 +50,22 @@ class TempSchemaSweeper:
         for entry in entries:
             namespace = namespace_of(entry.name)
             if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name) and namespace in databases:
-                with suppress(StoreError):
-                    await self._drop_if_free(databases[namespace], namespace, entry.short_name)
+                schema = entry.short_name
+                context = StatementContext(database=databases[namespace], namespace=namespace, temp_schema=schema)
+                drop = Statement(temporary.drop_sql(schema), context=context)
+                await self._run_if_free(temporary.lock_name(schema), drop)
+            elif entry.kind == EntryKind.DATABASE and (restore_id := restoring.restore_of(entry.short_name)):
+                drop = Statement(f"DROP DATABASE IF EXISTS {quote(entry.short_name)}", is_restore=True)
+                await self._run_if_free(restoring.lock_name(restore_id), drop)
 
-    async def _drop_if_free(self, database: str, namespace: str, schema: str) -> None:
-        """Drops the schema. Raises ExpectationFailed if its session is alive, and so still holds the lock.
+    async def _run_if_free(self, lock: str, drop: Statement) -> None:
+        """Runs the statement, unless somebody holds the lock. After an error, the next sweep tries again.
 
         The check and the drop are two requests. That is safe, because a lock that is free is never taken again.
         """
         # The parameters are the lock's name and a LIMIT of 1, and the gateway appends the time. It expects 0 rows.
-        is_free = Statement(library_sql.LOCK_LIST_ONE, [temporary.lock_name(schema), 1], 0, appends_timestamp=True)
-        context = StatementContext(database=database, namespace=namespace, temp_schema=schema)
-        drop = Statement(temporary.drop_sql(schema), context=context)
-        # Without the table of named locks, nobody can hold one.
-        for statement in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
-            await OneShotRequest(self._gateway, Request([statement]), 0, b"", None).run()
+        is_free = Statement(library_sql.LOCK_LIST_ONE, [lock, 1], 0, appends_timestamp=True)
+        with suppress(StoreError):
+            # Without the table of named locks, nobody can hold one.
+            for statement in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
+                await OneShotRequest(self._gateway, Request([statement]), 0, b"", None).run()

@@ -15,6 +15,7 @@ from txstore.errors import BadRequest
 from txstore.protocol.database_commands import schemas_in, set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, marker_name
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
+from txstore.protocol.restoring import restore_of
 
 DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
 _EMPTY = TableDef(0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=EntryKind.DATABASE)
@@ -65,11 +66,13 @@ def _built_in(name: str) -> TableDef:
 _BUILT_IN = {name: _built_in(name) for name in BUILT_IN}
 
 
-def find_database(lookup: Callable[[str], TableDef | None], name: str) -> TableDef | None:
+def find_database(lookup: Callable[[str], TableDef | None], name: str, finds_hidden: bool = False) -> TableDef | None:
     """Returns the entry of the database with this name, or None.
 
-    A built-in database has the id 0 until it is altered.
+    A built-in database has the id 0 until it is altered. A hidden one is a restore's (txstore/protocol/restoring.py).
     """
+    if restore_of(name) and not finds_hidden:
+        return None
     entry = lookup(DATABASE_PREFIX + name)
     return entry if entry is not None and _is_database(entry) else _BUILT_IN.get(name)
 
@@ -86,9 +89,9 @@ def _is_database(entry: TableDef) -> bool:
 def require_database(lookup: Callable[[str], TableDef | None], name: str, namespace: str = "") -> TableDef:
     """Returns the entry of the database with this name, or raises BadRequest.
 
-    `namespace` is as in `StatementContext`. Unless it is "", the database must still have that one.
+    `namespace` is as in `StatementContext`. Unless it is "", the database must still have that one, and may be hidden.
     """
-    entry = find_database(lookup, name)
+    entry = find_database(lookup, name, finds_hidden=bool(namespace))
     if entry is None or namespace not in ("", database_def(entry).namespace):
         hint = {"hint": "It was dropped or renamed after this session began. Connect again."} if namespace else {}
         raise BadRequest(f'database "{name[:80]}" does not exist', sqlstate="3D000", detail=hint)
@@ -116,9 +119,9 @@ def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) 
 
 
 def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
-    """Returns the databases among the entries together with the built-in ones, ordered by name."""
+    """Returns the databases among the entries together with the built-in ones, ordered by name. None is hidden."""
     by_name = _BUILT_IN | {entry.short_name: entry for entry in entries if _is_database(entry)}
-    return [by_name[name] for name in sorted(by_name)]
+    return [by_name[name] for name in sorted(by_name) if not restore_of(name)]
 
 
 def database_info(lookup: Callable[[str], TableDef | None], entry: TableDef) -> DatabaseInfo:

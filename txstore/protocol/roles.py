@@ -148,7 +148,7 @@ def digest_of(roles: tuple[Role, ...]) -> str:
 
 
 def system_statement(command: str, argument: object) -> str:
-    """Returns SET_ROLES or SET_PRIVILEGES with its argument as a string of JSON."""
+    """Returns a command such as SET_ROLES with its argument as a string of JSON."""
     # JSON's escape for an apostrophe keeps that from ending the SQL string.
     quoted = msgspec.json.encode(argument).decode().replace("'", "\\u0027")
     return f"{command} '{quoted}'"

@@ -16,9 +16,6 @@ from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, EntryKind, TableDef, TableOrigin
 from txstore.errors import TooLarge
 
-# The size of the changed entries is limited, because each task for a worker carries them all, and `s0` applies them in
-# one turn of its event loop.
-MAX_LAYER_BYTES = 4 << 20
 CACHED_PLANS = 200
 CACHED_BYTES = 256 << 10
 
@@ -56,8 +53,8 @@ class PrivateCatalog:
         """Returns the entries that the transaction has created or changed."""
         return [entry for entry in self._changed.values() if entry is not None]
 
-    def after(self, change: Change) -> PrivateCatalog:
-        """Returns a new catalog with one more change. Raises TooLarge if the changed entries exceed MAX_LAYER_BYTES."""
+    def after(self, change: Change, max_bytes: int) -> PrivateCatalog:
+        """Returns a new catalog with one more change. Raises TooLarge if the changed entries exceed `max_bytes`."""
         catalog = PrivateCatalog(self._committed)
         catalog._changed = dict(self._changed)
         catalog._named = dict(self._named)
@@ -79,8 +76,8 @@ class PrivateCatalog:
                 del catalog._changed[id]
         dropped = [*self.layer.dropped, *[id for id in change.dropped if not self._is_new(id)]]
         catalog.layer = CatalogLayer(change.version, tuple(catalog._encoded.values()), tuple(dropped))
-        if sum(map(len, catalog.layer.entries)) > MAX_LAYER_BYTES:
-            raise TooLarge(f"the transaction's changed definitions have over {MAX_LAYER_BYTES} bytes: split it")
+        if sum(map(len, catalog.layer.entries)) > max_bytes:
+            raise TooLarge(f"the transaction's changed definitions have over {max_bytes} bytes: split it")
         return catalog
 
     def _is_new(self, id: int) -> bool:

@@ -58,10 +58,10 @@ class TransactionalDdl:
         `is_whole_txn` promises that the commit follows at once. A single statement may then work online.
         """
         first = statements[0]
-        if is_whole_txn and (first.is_restore or (first.begins_one_change and first.context.is_mover)):
+        if first.is_restore or (is_whole_txn and first.begins_one_change and first.context.is_mover):
             # A backup's definitions may refer to each other in a cycle, so they are planned together. A mover only
             # saves time with that, and skips no check.
-            await self._change(statements, now_us, deadline, is_alone=True)
+            await self._change(statements, now_us, deadline, is_alone=is_whole_txn)
             return [Result() for _ in statements]
         results: list[Result] = []
         is_alone = is_whole_txn and len(statements) == 1

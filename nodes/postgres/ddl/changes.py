@@ -113,7 +113,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if not self.request.statements:
             return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
         if is_system_change(self.request):
-            return plan_system_change(self.request, process.catalogs.whole(self.request.layer))
+            entries = process.catalogs.whole(self.request.layer)
+            entries.database = database.entries.database
+            return plan_system_change(self.request, entries)
         if any(map(grants.is_on_database, self.request.statements)):
             return grants.plan_for_databases(database, self.request)
         if any(map(database_commands.is_database_command, self.request.statements)):
@@ -236,7 +238,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         built_in += public_schema.changed_entry(database, dry_run)
         unloaded = broken.dropped_along(database, dry_run, any(entry.script == PUBLIC_DROPPED for entry in built_in))
         plan = plan_change(self.request, database.entries, dry_run, database, built_in, unloaded)
-        if not self.request.is_restore:
+        # A restore that publishes a table puts it among the objects of others, which may take over its calls.
+        if not (self.request.is_restore and self.request.is_alone):
             overloads.refuse_foreign_callers(database, dry_run, callers)
             refuse_unloadable(database, dry_run, callers)
         plan.fill = fill
@@ -275,8 +278,6 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
-        if is_restore:
-            grants.close_restored(obj for id, obj in after.items() if id not in existing)
         old_names = {obj.name for obj in before.values()}
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         if database.connection.is_watched and not is_restore:

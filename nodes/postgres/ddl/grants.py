@@ -6,7 +6,7 @@ like any other DDL (changes.py), and the resulting privileges are stored in the 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 
 import msgspec
@@ -110,18 +110,6 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
         entry.name.startswith(RESERVED_PREFIX) for entry in database.entries.mentioned(set(map(name, target)))
     ):
         raise BadRequest("permission denied for the store's own tables", sqlstate="42501")
-
-
-def close_restored(objects: Iterable[PgObject]) -> None:
-    """Removes the grants that ALTER DEFAULT PRIVILEGES has given to the new objects of a restore.
-
-    These belong to `postgres` until they get their own privileges, so a grantee would reach everything through a view.
-    """
-    for obj in objects:
-        owner = obj.privileges.owner
-        if obj.privileges.acl is not None:
-            own_grants = tuple(grant for grant in obj.privileges.acl if grant.grantee == owner)
-            obj.privileges = replace(obj.privileges, acl=own_grants)
 
 
 def _refuse_internal_roles(lexemes: list[str]) -> None:

@@ -56,7 +56,6 @@ UPDATE pg_proc SET proconfig = proconfig || '{debug_print_parse=off}' WHERE pron
     'txstore_stand_in', 'txstore_set_random_key');
 
 -- No routine of a user may pass for one of ours, or change the schema before txstore_begin_recording.
--- DISABLE TRIGGER USER or ALL may not open a table that is being restored (txstore/server/backups/guards.py).
 -- Tools do not see this trigger.
 CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
@@ -64,13 +63,6 @@ CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE pl
         PERFORM txstore_refuse_code(true);
     ELSIF txstore_session() ->> 'temp' IS NOT NULL THEN  -- the same code may call a definer next
         PERFORM txstore_refuse_hiding(to_regnamespace(txstore_session() ->> 'temp'));
-    END IF;
-    IF TG_TAG = 'ALTER TABLE' THEN
-        IF EXISTS (SELECT FROM pg_event_trigger_ddl_commands() JOIN pg_trigger ON tgrelid = objid
-            WHERE tgenabled IN ('D', 'R') AND tgname ~ '^being_restored_[0-9a-f]{12}_[0-9]+$') THEN
-            RAISE object_not_in_prerequisite_state USING MESSAGE = 'the table is being restored, so its triggers stay enabled',
-                HINT = 'Try again when the restore has ended.';
-        END IF;
     END IF;
     IF TG_TAG !~ 'FUNCTION|PROCEDURE|ROUTINE' THEN
         RETURN;

@@ -48,6 +48,7 @@ from txstore.protocol import temporary
 from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION, DatabaseAction, DatabaseCommand
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, local_name, marker_name, namespace_of, new_namespace
 from txstore.protocol.requests import DatabaseAccess
+from txstore.protocol.restoring import FIRST_NAME_OPTION, restore_of
 from txstore.protocol.roles import ADMIN, Privileges
 
 MAX_DATABASES = 1_000  # every embedded database lists them all
@@ -86,7 +87,7 @@ class DatabasePlanner:
             return self._create()
         if command.action == DatabaseAction.DROP and command.options["if exists"] and self._find(command.name) is None:
             return self._change([])
-        old = require_database(self._entries.table, command.name)
+        old = self._find(command.name) or require_database(self._entries.table, command.name)
         self._require_member(old.privileges.owner, f"must be owner of database {command.name}")
         if "owner" in command.options:
             self._require_createdb("change owner of")
@@ -119,7 +120,7 @@ class DatabasePlanner:
         return owner
 
     def _find(self, name: str) -> TableDef | None:
-        return find_database(self._entries.table, name)
+        return find_database(self._entries.table, name, finds_hidden=self._request.is_restore)
 
     def _change(self, put: list[TableDef], needs_staging: bool = False) -> DdlPlan:
         planned = planned_change(self._request, self._entries, put, [])
@@ -202,7 +203,7 @@ class DatabasePlanner:
         return replace(plan, vacated=VacatedDatabase(self._command.name, is_forced))
 
     def _drop(self, old: TableDef) -> DdlPlan:
-        if database_def(old).is_template:
+        if database_def(old).is_template and not restore_of(old.short_name):
             raise BadRequest("cannot drop a template database", sqlstate="42809")
         if old.short_name == self._request.context.database:
             raise BadRequest("cannot drop the currently open database", sqlstate="55006")
@@ -213,6 +214,8 @@ class DatabasePlanner:
     def _rename(self, old: TableDef, name: str) -> DdlPlan:
         self._require_createdb("rename")
         self._refuse_existing(name)
+        if restore_of(old.short_name):
+            self._require_room()
         if old.short_name == self._request.context.database:
             raise NotSupported("current database cannot be renamed")
         if old.short_name in BUILT_IN:
@@ -222,10 +225,16 @@ class DatabasePlanner:
         return self._change([database_entry(name, detail, old), _lasting_marker(old)])
 
     def _refuse_existing(self, name: str) -> None:
+        if restore_of(name) and not self._request.is_restore:
+            raise BadRequest(f'the name "{name}" is reserved for restores', sqlstate="42939")
         if self._find(name) is not None:
             raise BadRequest(f'database "{name}" already exists', sqlstate="42P04")
         if (older := self._entries.table(DATABASE_PREFIX + name)) is not None:
             raise NotSupported(f'the database "{name}" beside the {older.kind} "{older.name}": choose another name')
+
+    def _require_room(self) -> None:
+        if len(all_databases(self._entries.by_name.values())) >= MAX_DATABASES:
+            raise TooLarge(f"a cluster has at most {MAX_DATABASES} databases: drop one, or use schemas")
 
     def _create(self) -> DdlPlan:
         """Plans the next stage of CREATE DATABASE.
@@ -242,17 +251,19 @@ class DatabasePlanner:
             self._require_member(
                 template.privileges.owner, f'permission denied to copy database "{template.short_name}"'
             )
-        namespace = new_namespace(name, self._request.last_used(entries) + 1)
+        namespace = new_namespace(options.get(FIRST_NAME_OPTION, name), self._request.last_used(entries) + 1)
         detail = DatabaseDef(namespace, _locale(template, options), reads_committed=True)
         known = {"template", *_ALTERABLE, *_LOCALE, *_FIXED}
+        if self._request.is_restore:
+            known.add(FIRST_NAME_OPTION)
         if self._request.context.is_mover:
             known |= {ACCESS_OPTION, MOVE_OPTION}
             detail = replace(detail, access=_access(options), move=options.get(MOVE_OPTION, ""))
         new = database_entry(name, _with_options(detail, options, known))
         new = replace(new, privileges=Privileges(self._new_owner(), defaults=template.privileges.defaults))
         self._refuse_existing(name)
-        if len(all_databases(entries.by_name.values())) >= MAX_DATABASES:
-            raise TooLarge(f"a cluster has at most {MAX_DATABASES} databases: drop one, or use schemas")
+        if not restore_of(name):
+            self._require_room()
         sources = _contents(entries, database_def(template).namespace)
         # The marker keeps this digest as its script, so that later stages notice a change of the template.
         digest = xxhash.xxh3_128_hexdigest(repr([(entry.id, entry.version) for entry in sources]).encode())

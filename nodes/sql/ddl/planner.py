@@ -61,6 +61,8 @@ from txstore.protocol.workload import SYSTEM_PREFIX
 MAX_DEFINITION_BYTES = 256 << 10
 """Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""
 MAX_CHANGE_BYTES = 1 << 20  # every shard applies a change in one turn of its event loop
+MAX_LAYER_BYTES = 4 << 20
+"""Limits a transaction's changed entries. Each task for a worker carries them, and `s0` applies them in one turn."""
 BATCH_ENTRIES = 300  # of a change that copies or drops a part of a database
 MAX_QUICK_BYTES = 16 << 10  # see `_is_quick`
 THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
@@ -71,11 +73,13 @@ class PlannedChange(msgspec.Struct, array_like=True):
     """One change of the catalog, as the `fragment` that each user shard spills. That is None if nothing changes.
 
     It was planned with the committed entries of `catalog_version`. Its new ids and its version follow `last_used`.
+    With it, the entries that its transaction has changed may have `max_layer_bytes`.
     """
 
     catalog_version: int
     last_used: int = 0
     fragment: Fragment | None = None
+    max_layer_bytes: int = MAX_LAYER_BYTES
 
     @property
     def change(self) -> Change:

@@ -1,6 +1,6 @@
-"""Plans the statements with which the cluster's own programs replace the roles, and restore owners and privileges.
+"""Plans the statements with which the cluster's own programs replace the roles, and publish a restore.
 
-Such a statement is SET_ROLES or SET_PRIVILEGES, followed by JSON in single quotes. PostgreSQL never sees it.
+Such a statement is one of COMMANDS, followed by JSON in single quotes. PostgreSQL never sees it.
 """
 
 from __future__ import annotations
@@ -9,25 +9,33 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.sql.catalog import Catalog
-from nodes.sql.ddl import introspection
+from nodes.sql.ddl import introspection, publishing
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change
 from nodes.sql.privileges import ROLES_ENTRY
 from nodes.sql.schema import EntryKind, RolesDef, TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.roles import ADMIN, SET_PRIVILEGES, SET_ROLES, Privileges, Role
+from txstore.protocol.restoring import ADOPT_ROWS, MOVE_OBJECTS
+from txstore.protocol.roles import SET_PRIVILEGES, SET_ROLES, Privileges, Role
+
+COMMANDS = (SET_ROLES, SET_PRIVILEGES, ADOPT_ROWS, MOVE_OBJECTS)
 
 
 def is_system_change(request: DdlRequest) -> bool:
-    return len(request.statements) == 1 and request.statements[0].startswith((SET_ROLES, SET_PRIVILEGES))
+    return len(request.statements) == 1 and request.statements[0].startswith(COMMANDS)
 
 
 def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
     """Plans a request for which `is_system_change` holds. Raises BadRequest for an invalid argument.
 
-    The plan names a system entry as changed, so the gateway refuses it to every user.
+    `entries` has those of all databases, and the request's as its `database`. The plan names a system entry as
+    changed, so the gateway refuses it to every user.
     """
     command, _, argument = request.statements[0][:-1].partition(" '")
     try:
+        if command == ADOPT_ROWS:
+            return publishing.plan_adoption(request, entries, *msgspec.json.decode(argument, type=tuple[str, str]))
+        if command == MOVE_OBJECTS:
+            return publishing.plan_move(request, entries, *msgspec.json.decode(argument, type=tuple[str, bool]))
         put = _roles(argument, entries) if command == SET_ROLES else _privileges(argument, entries)
     except (msgspec.DecodeError, KeyError) as error:
         raise BadRequest(f"the statement has an invalid argument ({error}); nothing happened") from None
@@ -47,16 +55,6 @@ def _roles(argument: str, entries: Catalog) -> list[TableDef]:
 
 
 def _privileges(argument: str, entries: Catalog) -> list[TableDef]:
-    """Returns the entries that the argument names, with their new privileges. Raises BadRequest.
-
-    A restore creates its objects as `postgres`. The owner of their schema may have put its own code in the place of one
-    since, and that code must not get the owner of the saved object.
-    """
-    put = []
-    for name, privileges in msgspec.json.decode(argument, type=dict[str, Privileges]).items():
-        entry = entries.by_name[name]
-        is_built_in_kind = entry.kind in (EntryKind.SCHEMA, EntryKind.DATABASE)  # these may exist before the restore
-        if not is_built_in_kind and entry.privileges.owner not in (ADMIN, privileges.owner):
-            raise BadRequest(f"another role has taken the name {entry.sql_name} meanwhile", sqlstate="42501")
-        put.append(replace(entry, privileges=privileges))
-    return put
+    """Returns the entries that the argument names, with their new privileges."""
+    by_name = msgspec.json.decode(argument, type=dict[str, Privileges])
+    return [replace(entries.by_name[name], privileges=privileges) for name, privileges in by_name.items()]

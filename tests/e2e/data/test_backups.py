@@ -27,12 +27,12 @@ from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.versions import SavedRows, VersionScan
 from txstore.server import store
-from txstore.server.backups import archiver, dump, schema, targets, transactions
+from txstore.server.backups import archiver, dump, hidden, schema, targets, transactions
 from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Timeline
 from txstore.server.backups.archiver import LogWriter
 from txstore.server.backups.databases import by_database
+from txstore.server.backups.hidden import write_rows
 from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import IncompleteRestore, write_rows
 from txstore.server.backups.targets import Target
 from txstore.server.models import Operation
 
@@ -168,7 +168,8 @@ def rows_of(cluster: Cluster, table: str, ts: int | str = "") -> list[str]:
 
 
 def state_of(cluster: Cluster) -> tuple[list[Any], dict[str, list[str]]]:
-    return schema_of(cluster), {each.name: rows_of(cluster, each.name) for each in cluster.tables()}
+    tables = [each.name for each in cluster.tables() if each.name != "txstore_locks"]  # a restore takes a named lock
+    return schema_of(cluster), {name: rows_of(cluster, name) for name in tables}
 
 
 def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
@@ -189,7 +190,9 @@ def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
         restore_from(target, archive, jobs=ParallelJobs(show=kill_once))
         assert killed.locked()
         assert schema_of(target) == schema_of(source)
-        assert not [each for each in target.definitions() if each.name.startswith("txstore_")]
+        # The only table of the store itself is that of the restore's named lock.
+        own = [each.name for each in target.definitions() if each.name.startswith("txstore_") and each.kind == "table"]
+        assert own == ["txstore_locks"]
         assert target.table("shop.Order's").shard_by == ["No."]
         for table in TABLES:
             assert rows_of(target, table) == rows_of(source, table, ts), table
@@ -488,15 +491,54 @@ def test_a_full_archive_loses_only_what_has_expired(
         assert archive.timelines()[0].full_backups() == kept
 
 
-def test_a_restored_table_that_differs_is_reported(source: Cluster, tmp_path: Path) -> None:
-    def tamper(step: str, rows: int) -> None:
-        if step == "checking foreign keys":
-            (guard,) = [obj for obj in source.definitions() if obj.kind == "trigger" and "being_restored" in obj.name]
-            run(source, f"DROP TRIGGER {guard.sql_name}", "UPDATE copy SET id = 2")  # as its owner may
+def test_a_whole_store_appears_at_once_and_a_failed_restore_can_be_repeated(source: Cluster, tmp_path: Path) -> None:
+    def stop(step: str, rows: int) -> None:
+        if step == "publishing":
+            assert schema_of(source) == empty
+            assert not source.databases("second")
+            raise KeyboardInterrupt
 
+    empty = schema_of(source)
+    run(source, "CREATE TABLE notes (id serial)", "INSERT INTO notes DEFAULT VALUES", "CREATE DATABASE second")
+    run(source, "CREATE VIEW names AS SELECT name FROM txstore_tables WHERE name = 'notes'")
+    before = schema_of(source)
+    archive = back_up(source, tmp_path)
+    drop_everything(source)
+    with pytest.raises(KeyboardInterrupt):
+        restore_from(source, archive, jobs=ParallelJobs(1, stop))
+    assert schema_of(source) == empty
+    restore_from(source, archive)
+    assert schema_of(source) == before
+    assert source.query("TABLE names")[:] == [["notes"]]
+    assert source.execute("INSERT INTO notes DEFAULT VALUES RETURNING id").rows[0][0] > 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("count", [40, 70], ids=["in one transaction", "in several"])
+def test_more_definitions_than_a_user_may_change_at_once_are_restored(source: Cluster, tmp_path: Path, count) -> None:
+    for number in range(count):
+        run(source, f"CREATE VIEW v{number} AS SELECT length('{'x' * 200_000}')")
+    before = schema_of(source)
+    archive = back_up(source, tmp_path)
+    for number in range(count):
+        run(source, f"DROP VIEW v{number}")
+    restore_from(source, archive)
+    assert schema_of(source) == before
+    for number in range(count):
+        run(source, f"DROP VIEW v{number}")
+
+
+def test_a_restored_table_that_differs_is_reported_and_not_published(
+    source: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write_other_rows(cluster, table, batch, context) -> None:
+        write_rows(cluster, table, SavedRows(batch.columns, [["2"]]), context)
+
+    monkeypatch.setattr(hidden, "write_rows", write_other_rows)
     run(source, "CREATE TABLE notes (id int)", "INSERT INTO notes VALUES (1)")
-    with pytest.raises(IncompleteRestore, match=r"copy differs from the backup.* drop the table copy"):
-        restore_from(source, back_up(source, tmp_path), Target(table="notes"), "copy", ParallelJobs(1, tamper))
+    with pytest.raises(BackupError, match="copy differs from the backup"):
+        restore_from(source, back_up(source, tmp_path), Target(table="notes"), "copy")
+    assert "copy" not in [table.name for table in source.tables()]
 
 
 def test_retention_keeps_what_its_period_needs_and_a_failed_backup_leaves_nothing(

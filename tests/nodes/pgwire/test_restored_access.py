@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import psycopg
 import pytest
 
 from tests.support.backups import back_up, restore_from, start_log
+from tests.support.cluster import running_cluster
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from txstore.client import Cluster
 from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive
+from txstore.server.backups.archive import Archive, BackupError
 from txstore.server.backups.targets import Target
 
 SHOP = """CREATE SCHEMA books; GRANT USAGE, CREATE ON SCHEMA books TO clerk;
@@ -37,7 +39,20 @@ REVOKED = """SELECT has_table_privilege('clerk', 'pay', 'SELECT WITH GRANT OPTIO
     has_schema_privilege('clerk', 'public', 'USAGE'), has_database_privilege('clerk', 'shop', 'TEMPORARY'),
     EXISTS (SELECT FROM pg_default_acl WHERE defaclacl::text LIKE '%clerk%')"""
 PAY = Target(table="pay", database="shop")
-TOKENS = "from knox.models import AuthToken; from txstore.server.state import follower; follower.catch_up(); "
+TOKENS = "from knox.models import AuthToken; from txstore.server.state import follower; follower.catch_up()\n"
+
+REGISTER = """from django.utils import timezone
+def register():
+    for name in ("billing", "removed"):
+        Database.objects.create(name=name).users.set(User.objects.filter(username__in=["keeper", "clerk", "leaver"]))
+    leaver = User.objects.get(username="leaver")
+    ServiceInstance.objects.create(owner=leaver, kind="ttl", ttl_s=3600, registered_at=timezone.now())
+follower.change(register)"""
+RESTRICT = """
+def restrict():
+    Database.objects.filter(name="removed").delete()
+    Database.objects.get().users.remove(User.objects.get(username="clerk"))
+follower.change(restrict)"""
 
 
 @pytest.fixture(scope="module")
@@ -112,6 +127,21 @@ def test_an_object_that_has_disappeared_within_a_gap_comes_back_without_grants(s
     assert "does not show whether these grants were revoked" in notes
 
 
+@pytest.mark.long
+def test_a_damaged_segment_that_may_have_revoked_access_needs_consent(server, client, tmp_path):
+    timeline, writer = start_log(client, Archive(str(tmp_path / "archive")))
+    earlier = Target(timeline.full_backups()[0], database="shop", table="pay")
+    run(server, "keeper", "REVOKE SELECT ON pay FROM clerk", "shop")
+    writer.extend()
+    inventory = timeline.inventory()
+    Path(str(timeline), inventory.files[inventory.log[-1]]).write_bytes(b"damaged")
+    assert restore_from(client, timeline.archive, earlier, "copy").rows == 1  # the cluster knows what it held
+    with running_cluster(tmp_path / "new", nodes=1, shards=1, replicas=1) as cluster, cluster.client() as new:
+        with pytest.raises(BackupError, match="nothing tells which access was taken away"):
+            restore_from(new, timeline.archive, earlier, "pay")
+        assert restore_from(new, timeline.archive, earlier, "pay", revives_access=True).rows == 1
+
+
 def test_the_whole_store_of_an_earlier_time_has_no_access_that_was_taken_away_later(server, client, tmp_path):
     def shell(web, code: str) -> str:
         return web.manage("shell", "--verbosity", "0", "-c", TOKENS + code).strip()
@@ -119,8 +149,9 @@ def test_the_whole_store_of_an_earlier_time_has_no_access_that_was_taken_away_la
     users = "; ".join(f"CREATE USER {name} PASSWORD '{PASSWORD}'" for name in ("leaver", "suspended", "demoted"))
     run(server, "admin", f"{users}; ALTER USER demoted SUPERUSER; CREATE ROLE sales; CREATE ROLE staff")
     run(server, "admin", "GRANT sales, staff TO clerk; GRANT pg_read_all_stats TO clerk")
-    make_token = "AuthToken.objects.create(User.objects.get(username='clerk'))[0].pk"
+    make_token = "AuthToken.objects.create(User.objects.get(username='keeper'))[0].pk"
     kept, revoked = shell(server.web, f"print({make_token}, {make_token})").split()
+    shell(server.web, REGISTER)
     timeline, writer = start_log(client, Archive(str(tmp_path / "archive")))
     earlier = dump.now(client)
     run(server, "keeper", REVOKE, "shop")
@@ -129,11 +160,12 @@ def test_the_whole_store_of_an_earlier_time_has_no_access_that_was_taken_away_la
         CREATE USER intruder SUPERUSER PASSWORD '{PASSWORD}'"""
     run(server, "admin", later)
     shell(server.web, f"follower.change(AuthToken.objects.filter(pk='{revoked}').delete)")
+    shell(server.web, RESTRICT)
     writer.extend()
 
     with serve_sql(tmp_path / "new", nodes=1, shards=1, replicas=1) as new:
         output = new.web.manage("restore", timeline.archive.location, "--time", str(earlier))
-        assert "clerk: password, 1 API token\n" in output
+        assert "keeper: password, 1 API token\n" in output
         assert answers(new, KEPT) == [True] * 4
         assert answers(new, REVOKED) == [False] * 10
         roles = """SELECT pg_has_role('clerk', 'staff', 'USAGE'), pg_has_role('clerk', 'sales', 'USAGE'),
@@ -141,6 +173,8 @@ def test_the_whole_store_of_an_earlier_time_has_no_access_that_was_taken_away_la
             (SELECT amount FROM pay)"""
         assert answers(new, roles) == [True, False, False, False, 9000]
         assert shell(new.web, "print(*AuthToken.objects.values_list('pk', flat=True))") == kept
+        users = "print(*Database.objects.values_list('name', 'users__username'), ServiceInstance.objects.count())"
+        assert shell(new.web, users) == "('billing', 'keeper') 0"
         new.connect("clerk", password="a new secret", dbname="shop").close()
         for name in ("clerk", "leaver", "suspended", "intruder"):
             with pytest.raises(psycopg.OperationalError):

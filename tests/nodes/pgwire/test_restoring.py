@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
+import sys
 from collections.abc import Iterator
-from itertools import product
 from typing import Any
 
 import psycopg
@@ -15,11 +16,15 @@ from tests.support.backups import back_up, restore_from
 from tests.support.cluster import drop_everything
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
-from txstore.errors import StoreError
-from txstore.server.backups import restore as restoring
+from txstore.errors import BadRequest, StoreError
+from txstore.protocol import restoring
+from txstore.protocol.requests import Request, Statement, StatementContext
+from txstore.protocol.roles import FIRST_USER
+from txstore.server.backups import hidden, renaming
 from txstore.server.backups.archive import BackupError, Segment
+from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.targets import Target
 from txstore.server.backups.transactions import _commits
 from txstore.server.config.data_dir import DataDir
@@ -55,12 +60,27 @@ issued = credentials.of_this_host()[0]._replace(role="application", expires=date
 records = [issued._replace(serial=f"{number}a", name=f"app{number}") for number in (1, 2)]
 """
 OVERLOAD = "FUNCTION to_json(uuid) RETURNS json RETURN NULL::json"
-DISABLINGS = (
-    "ALTER TABLE orders DISABLE TRIGGER USER",
-    "ALTER TABLE orders DISABLE TRIGGER ALL",
-    "DO $$ BEGIN ALTER TABLE orders DISABLE TRIGGER USER; DELETE FROM orders; END $$",
-)
 ORDERS = Target(table="orders", database="shop")
+FITS = """CREATE FUNCTION fits(anyelement) RETURNS bool LANGUAGE sql AS 'SELECT true';
+    ALTER TABLE bait ADD CHECK (fits(id))"""
+BAIT = Target(table="bait", database="shop")
+# This program restores `orders`, or all of `shop`, and kills itself just before its commit.
+KILLED_RESTORE = """import os, signal, sys
+from pathlib import Path
+from tests.support.backups import restore_from
+from txstore.client import Cluster
+from txstore.server.backups import destination, hidden
+from txstore.server.backups.archive import Archive
+from txstore.server.backups.targets import Target
+addresses, secret, archive, table = sys.argv[1:]
+publish = destination.Destination.publish
+def die_before_the_commit(self, work):
+    publish(self, lambda within: (work(within), os.kill(os.getpid(), signal.SIGKILL)))
+destination.Destination.publish = die_before_the_commit
+hidden.LEASE_S = 15
+with Cluster.connect(addresses, secret=Path(secret)) as client:
+    restore_from(client, Archive(archive), Target(table=table, database="shop"), table or "shop")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -108,6 +128,16 @@ def statements_in(notes: tuple[str, ...]) -> list[str]:
     return [note.partition("\n")[2] for note in notes if "\n" in note]
 
 
+def once_at(wanted: str, action) -> ParallelJobs:
+    """Returns jobs that call `action` when the restore first reports this step."""
+    pending = [action]
+    return ParallelJobs(1, lambda step, rows: pending and step == wanted and pending.pop()())
+
+
+def hidden_names(client: Cluster) -> list[str]:
+    return [obj.local_name for obj in client.definitions() if restoring.restore_of(obj.local_name)]
+
+
 def test_a_dropped_table_comes_back_whole_and_a_copy_says_what_it_lacks(server, admin, client, keeper, tmp_path):
     before = dumped(server, "shop")
     archive = back_up(client, tmp_path)
@@ -132,26 +162,63 @@ def test_a_dropped_table_comes_back_whole_and_a_copy_says_what_it_lacks(server, 
     assert keeper.execute(facts).fetchone() == (3, 0, "a\\b", False)
 
 
-def test_nobody_writes_to_a_table_until_it_is_whole(server, client, keeper, tmp_path, monkeypatch):
+def test_nobody_finds_a_table_until_it_is_whole(server, admin, client, keeper, tmp_path):
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE orders CASCADE")
-    add_dependents = restoring._add_dependents
-    writes = ("INSERT INTO orders (customer) VALUES (9)", "UPDATE orders SET note = 'x'", "DELETE FROM orders")
+    without = dumped(server, "shop")
+    databases = admin.execute("SELECT datname FROM pg_database").fetchall()
+    reader = server.connect("keeper", dbname="shop")
 
-    def write_and_add_dependents(*arguments):
-        with server.connect(dbname="shop") as superuser:
-            for connection, sql in product((keeper, superuser), (*writes, "TRUNCATE orders")):
-                with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="orders is being restored"):
-                    connection.execute(sql)
-            for connection, sql in product((keeper, superuser), DISABLINGS):
-                with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="its triggers stay enabled"):
-                    connection.execute(sql)
-        return add_dependents(*arguments)
+    def look() -> None:
+        assert dumped(server, "shop") == without
+        assert admin.execute("SELECT datname FROM pg_database").fetchall() == databases
+        (name,) = hidden_names(client)
+        with pytest.raises(psycopg.OperationalError, match="does not exist"):
+            server.connect(dbname=name)
+        for sql in ('DROP DATABASE "{}"', 'CREATE DATABASE mine TEMPLATE "{}"', 'GRANT ALL ON DATABASE "{}" TO keeper'):
+            with pytest.raises(psycopg.errors.InvalidCatalogName):
+                admin.execute(sql.format(name))
+        with pytest.raises(psycopg.errors.ReservedName):
+            admin.execute(f'CREATE DATABASE "{name}0"')
+        (namespace,) = [obj.namespace for obj in client.definitions() if obj.local_name == name]
+        query = Statement("TABLE orders", context=StatementContext(database=name, namespace=namespace))
+        keeper_id = keeper.execute("SELECT current_user::regrole::oid::int").fetchone()[0] - FIRST_USER
+        with pytest.raises(BadRequest, match="does not exist"):
+            client.on_behalf_of(keeper_id).submit(Request([query], round(TIMEOUT_S * 1000)))
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; TABLE audit")
 
-    monkeypatch.setattr(restoring, "_add_dependents", write_and_add_dependents)
-    restore_from(client, archive, ORDERS, "orders")
+    with reader:
+        restore_from(client, archive, ORDERS, "orders", once_at("loading", look))
+        # Its snapshot is from before the rows, so it must not find the table empty.
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            reader.execute("TABLE orders")
+    assert hidden_names(client) == []
     keeper.execute("INSERT INTO orders (customer) VALUES (1)")
     assert keeper.execute("TABLE orders").rowcount == keeper.execute("TABLE audit").rowcount == 3
+
+
+@pytest.mark.parametrize("table", ["orders", long("")], ids=["table", "database"])
+def test_a_killed_restore_leaves_nothing_and_can_be_repeated(server, admin, client, keeper, tmp_path, table):
+    before = dumped(server, "shop")
+    archive = back_up(client, tmp_path)
+    if table:
+        keeper.execute("DROP TABLE orders CASCADE; DROP FUNCTION note")
+    else:
+        admin.execute("DROP DATABASE shop WITH (FORCE)")
+    without = table and dumped(server, "shop")
+    data_dir = DataDir(server.cluster.directory)
+    arguments = [",".join(data_dir.node_addresses()), data_dir.cluster_secret_file, archive.location, table]
+    killed = subprocess.run([sys.executable, "-c", KILLED_RESTORE, *arguments], timeout=TIMEOUT_S, check=False)
+    assert killed.returncode == -signal.SIGKILL
+    assert dumped(server, "shop") == without if table else not client.databases("shop")
+    midway = back_up(client, tmp_path / "midway")
+    with pytest.raises(BackupError, match="there was no"):
+        restore_from(client, midway, Target(table=table, database="shop"), "copy")
+
+    restore_from(client, archive, Target(table=table, database="shop"), table or "shop")
+    assert dumped(server, "shop") == before
+    eventually(lambda: not hidden_names(client), "the nodes to drop what the restore has left")
+    assert client.in_database("shop").query("SELECT id FROM orders ORDER BY 1", timeout=TIMEOUT_S)[:] == [[1], [2]]
 
 
 @pytest.mark.long
@@ -183,55 +250,16 @@ def test_a_disabled_trigger_stays_so_and_a_disabled_key_comes_back_with_its_orph
                 owner.execute(sql)
 
 
-def test_a_database_refuses_writes_while_it_is_restored_and_a_backup_of_that_names_a_way_out(
-    server, admin, client, tmp_path, monkeypatch
-):
-    admin.execute("CREATE DATABASE small")
-    client.in_database("small").execute('CREATE TABLE "It\'s $$" (id int)', timeout=TIMEOUT_S)
-    insert = 'INSERT INTO "It\'s $$" VALUES (1)'
-    fill = restoring._fill
-    archives = []
-
-    def refusal(database: str) -> str:
-        with (
-            server.connect(dbname=database) as superuser,
-            pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="is being restored") as refused,
-        ):
-            superuser.execute(insert)
-        return str(refused.value.diag.message_hint)
-
-    def write_and_fill(*arguments):
-        refusal("whole")
-        archives.append(back_up(client, tmp_path / "midway"))
-        return fill(*arguments)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(restoring, "_fill", write_and_fill)
-        restore_from(client, back_up(client, tmp_path / "before"), Target(database="small"), "whole")
-    client.in_database("whole").execute(insert, timeout=TIMEOUT_S)
-    restore_from(client, archives[0], Target(database="whole"), "partial")
-    with server.connect(dbname="partial") as superuser:
-        superuser.execute(refusal("partial").partition("run: ")[2])
-        superuser.execute(insert)
-    assert not [obj.name for obj in client.definitions() if "being_restored" in obj.name]
-    for name in ("small", "whole", "partial"):
-        admin.execute(f"DROP DATABASE {name} WITH (FORCE)")
-
-
 @pytest.mark.parametrize(
     ("definition", "namesake"),
     [
-        ("ALTER TABLE bait ADD CHECK (to_json(id) IS NOT NULL)", OVERLOAD),
-        long(
-            """CREATE FUNCTION fits(anyelement) RETURNS bool LANGUAGE sql AS 'SELECT true';
-            ALTER TABLE bait ADD CHECK (fits(id) IS NOT NULL)""",
-            "DOMAIN fits AS uuid",
-        ),
-        long("CREATE VIEW peek AS SELECT to_json(id) FROM bait", OVERLOAD),
-        long(
-            "CREATE TRIGGER t AFTER INSERT ON bait FOR ROW WHEN (to_json(NEW.id) IS NULL) EXECUTE FUNCTION note()",
+        (
+            """ALTER TABLE bait ADD CHECK (to_json(id) IS NOT NULL); CREATE VIEW peek AS SELECT to_json(id) FROM bait;
+            CREATE TRIGGER t AFTER INSERT ON bait FOR ROW WHEN (to_json(NEW.id) IS NULL) EXECUTE FUNCTION note()""",
             OVERLOAD,
         ),
+        long(FITS, "DOMAIN fits AS uuid CHECK (false)"),
+        long(FITS, "FUNCTION fits(uuid) RETURNS bool RETURN false"),
     ],
 )
 def test_no_overload_of_another_role_takes_over_a_restored_call(server, client, keeper, tmp_path, definition, namesake):
@@ -240,8 +268,44 @@ def test_no_overload_of_another_role_takes_over_a_restored_call(server, client, 
     keeper.execute("DROP TABLE bait CASCADE")
     with server.connect("clerk", dbname="shop") as clerk:
         clerk.execute(f"CREATE {namesake}")
-    with pytest.raises(BackupError, match=r"(to_json\(uuid\)|fits) has taken over a call.*drop the table bait"):
-        restore_from(client, archive, Target(table="bait", database="shop"), "bait")
+        assert statements_in(restore_from(client, archive, BAIT, "bait").notes) == []
+        keeper.execute("INSERT INTO bait VALUES (gen_random_uuid())")
+        clerk.execute(f"DROP {namesake.partition(' RETURNS')[0].partition(' AS')[0]}")  # nothing depends on it
+
+
+def test_an_overload_that_appears_during_the_publication_takes_over_no_call(
+    server, client, keeper, tmp_path, monkeypatch
+):
+    keeper.execute("""GRANT CREATE ON SCHEMA public TO clerk;
+        CREATE TABLE bait (id uuid CHECK (to_json(id) IS NOT NULL))""")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE bait")
+    without_rivals = renaming.without_rivals
+
+    def overload_first(*arguments):
+        monkeypatch.undo()
+        with server.connect("clerk", dbname="shop") as clerk:
+            clerk.execute(f"CREATE {OVERLOAD}")
+        return without_rivals(*arguments)
+
+    monkeypatch.setattr(renaming, "without_rivals", overload_first)
+    restore_from(client, archive, BAIT, "bait")
+    assert keeper.execute("INSERT INTO bait VALUES (gen_random_uuid())").rowcount == 1
+
+
+def test_a_name_in_the_body_of_a_restored_function_must_not_be_that_of_another_role(server, client, keeper, tmp_path):
+    keeper.execute("""GRANT CREATE ON SCHEMA public TO clerk; CREATE FUNCTION helper() RETURNS int RETURN 1;
+        CREATE FUNCTION first() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN helper(); END';
+        CREATE TABLE bait (id int DEFAULT first())""")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE bait, audit, orders CASCADE; DROP FUNCTION first, helper, note")
+    with server.connect("clerk", dbname="shop") as clerk:
+        clerk.execute("CREATE FUNCTION helper() RETURNS int RETURN 2; CREATE TABLE audit (id int)")
+    with pytest.raises(BackupError, match=r"helper\(\), whose name another role has taken"):
+        restore_from(client, archive, BAIT, "bait")
+    notes = "\n".join(restore_from(client, archive, ORDERS, "orders").notes)
+    assert "note(), because it uses the table audit, whose name another role has taken" in notes
+    assert keeper.execute("SELECT FROM pg_trigger WHERE tgname = 'noted'").fetchall() == []
 
 
 @pytest.mark.long
@@ -287,33 +351,37 @@ def test_no_trigger_gets_a_function_that_runs_as_another_owner_by_now(server, cl
     assert keeper.execute("SELECT FROM pg_trigger WHERE tgname = 'noted'").fetchall() == []
 
 
-def test_code_that_a_role_has_planted_never_runs_as_a_stronger_one(server, client, keeper, tmp_path, monkeypatch):
+def test_what_a_role_plants_during_a_restore_gets_neither_its_rows_nor_a_stronger_owner(
+    server, client, keeper, tmp_path
+):
     shop = client.in_database("shop")
     shop.execute("ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO clerk")
-    keeper.execute("""CREATE TABLE bait (id int); CREATE VIEW peek AS TABLE bait;
-        CREATE FUNCTION step(text, bait) RETURNS text SECURITY DEFINER RETURN current_user;
-        CREATE AGGREGATE who(bait) (SFUNC = step, STYPE = text)""")
+    keeper.execute("CREATE TABLE bait (id int); INSERT INTO bait VALUES (1); CREATE VIEW peek AS TABLE bait")
     shop.execute("CREATE FUNCTION strong(bait) RETURNS int SECURITY DEFINER RETURN 1")
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE bait CASCADE")
-    grant = restoring._grant
-    rights = []
+    planting = once_at("publishing", lambda: keeper.execute("CREATE TABLE bait (id int)"))
+    with pytest.raises(BackupError, match="already has the table bait"):
+        restore_from(client, archive, BAIT, "bait", planting)
+    assert keeper.execute("SELECT count(*), to_regproc('strong') FROM bait").fetchone() == (0, None)
 
-    def attack_and_grant(cluster, saved):
-        if any(obj.name == "peek" for obj in saved.objects) and not rights:
-            may_use = """has_function_privilege('clerk', 'who(bait)', 'EXECUTE'),
-                has_table_privilege('clerk', 'peek', 'SELECT')"""
-            rights.extend(keeper.execute(f"SELECT {may_use}").fetchone() or ())
-            keeper.execute("DROP FUNCTION strong; CREATE FUNCTION strong(bait) RETURNS int SECURITY DEFINER RETURN 2")
-        grant(cluster, saved)
+    keeper.execute("DROP TABLE bait")
+    restore_from(client, archive, BAIT, "bait")
+    facts = """SELECT relowner::regrole::text, has_table_privilege('clerk', oid, 'SELECT') FROM pg_class
+        WHERE relname IN ('bait', 'peek')"""
+    assert keeper.execute(facts).fetchall() == [("keeper", False)] * 2
 
-    monkeypatch.setattr(restoring, "_grant", attack_and_grant)
-    with pytest.raises(BackupError, match=r"another role has taken the name public\.strong"):
-        restore_from(client, archive, Target(table="bait", database="shop"), "bait")
-    assert rights == [False, False]
-    assert keeper.execute("SELECT proowner::regrole::text FROM pg_proc WHERE proname = 'strong'").fetchone() == (
-        "keeper",
-    )
+
+@pytest.mark.long
+def test_a_materialized_view_whose_rows_no_longer_fit_is_left_out(server, client, keeper, tmp_path):
+    keeper.execute("""CREATE TABLE prices (amount int); INSERT INTO prices VALUES (1);
+        CREATE MATERIALIZED VIEW offers AS SELECT id, amount FROM orders, prices""")
+    archive = back_up(client, tmp_path)
+    keeper.execute("DROP TABLE orders CASCADE")
+    change = once_at("publishing", lambda: keeper.execute("ALTER TABLE prices ALTER amount TYPE text"))
+    notes = "\n".join(restore_from(client, archive, ORDERS, "orders", change).notes)
+    assert "Left out the materialized view offers, because it is refused now (the restored rows do not fit" in notes
+    assert keeper.execute("SELECT count(*), to_regclass('offers') FROM doubled").fetchone() == (2, None)
 
 
 @pytest.mark.long
@@ -356,26 +424,24 @@ def test_printed_statements_are_safe_to_paste(server, admin, client, keeper, tmp
 
 
 @pytest.mark.long
-def test_a_failed_restore_names_all_that_must_be_dropped(server, admin, client, keeper, tmp_path, monkeypatch):
+def test_a_failed_restore_changes_nothing(server, admin, client, keeper, tmp_path, monkeypatch):
     keeper.execute("CREATE SEQUENCE numbers; ALTER TABLE orders ALTER customer SET DEFAULT nextval('numbers')")
     keeper.execute("SELECT setval('numbers', 2)")
     before = dumped(server, "shop")
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE orders CASCADE; DROP SEQUENCE numbers; DROP FUNCTION note")
 
-    def fail(*_):
+    def write_nothing(*_):
         raise StoreError("the cluster is down")
 
-    def advice() -> str:
+    def fail() -> None:
         with monkeypatch.context() as patch:
-            patch.setattr(restoring, "write_rows", fail)
-            with pytest.raises(restoring.IncompleteRestore) as failure:
+            patch.setattr(hidden, "write_rows", write_nothing)
+            with pytest.raises(StoreError, match="the cluster is down"):
                 restore_from(client, archive, ORDERS, "orders")
-        return str(failure.value)
+        assert hidden_names(client) == []
 
-    for name in advice().partition("incomplete: drop ")[2].partition(" (with")[0].split(", "):
-        kind, _, sql_name = name.removeprefix("the ").rpartition(" ")
-        keeper.execute(f"DROP {kind} IF EXISTS {sql_name} CASCADE")
+    fail()
     restore_from(client, archive, ORDERS, "orders")
     assert dumped(server, "shop") == before
     assert keeper.execute("SELECT nextval('numbers') > 2").fetchone() == (True,)
@@ -383,13 +449,12 @@ def test_a_failed_restore_names_all_that_must_be_dropped(server, admin, client, 
     admin.execute("REVOKE ALL ON DATABASE shop FROM PUBLIC")
     archive = back_up(client, tmp_path / "closed")
     admin.execute("DROP DATABASE shop WITH (FORCE)")
+    fail()
+    assert not client.databases("shop")
+    restore_from(client, archive, ORDERS, "copy")
     may_connect = (
         "SELECT has_database_privilege(role, 'shop', 'CONNECT') FROM unnest('{keeper, clerk}'::name[]) AS role"
     )
-    assert advice().endswith("drop the database shop, and begin again")
-    assert admin.execute(may_connect).fetchall() == [(False,), (False,)]
-    admin.execute("DROP DATABASE shop")
-    restore_from(client, archive, ORDERS, "copy")
     assert admin.execute(may_connect).fetchall() == [(True,), (False,)]
 
 

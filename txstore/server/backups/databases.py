@@ -13,6 +13,7 @@ from psycopg.sql import Identifier
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, DEFAULT_DATABASE, local_name, namespace_of
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.restoring import restore_of
 from txstore.protocol.roles import STATE_TABLE
 from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
@@ -29,6 +30,16 @@ class Database(NamedTuple):
     name: str
     entry: SchemaObject | None
     objects: list[SchemaObject]
+
+    @property
+    def namespace(self) -> str:
+        return BUILT_IN[self.name] if self.entry is None else self.entry.namespace
+
+    def creation(self, name: str) -> str:
+        """Returns the statement that creates an empty database with this one's locale under the name."""
+        if self.name in BUILT_IN and self.name != DEFAULT_DATABASE:
+            return f"CREATE DATABASE {Identifier(name).as_string()} TEMPLATE template0"
+        return self.renamed(name).requests[0][0]
 
     @property
     def requests(self) -> schema.Requests:
@@ -66,16 +77,25 @@ class Database(NamedTuple):
 def by_database(definitions: list[SchemaObject]) -> dict[str, Database]:
     """Returns the databases by name, each with its objects.
 
-    It leaves out the objects of a database that was still being copied, or was dropped already.
+    It leaves out the objects of a database that is hidden, still being copied, or dropped already.
     """
     by_namespace = {namespace: Database(name, None, []) for name, namespace in BUILT_IN.items()}
     for obj in definitions:
-        if obj.name.startswith(DATABASE_PREFIX) and obj.kind == "database":
+        if obj.name.startswith(DATABASE_PREFIX) and obj.kind == "database" and not restore_of(obj.local_name):
             by_namespace[obj.namespace] = Database(obj.local_name, obj, [])
     for obj in definitions:
         if (database := by_namespace.get(namespace_of(obj.name))) is not None:
-            database.objects.append(replace(obj, name=obj.local_name, needs=list(map(local_name, obj.needs))))
+            database.objects.append(_localized(obj))
     return {database.name: database for database in by_namespace.values()}
+
+
+def objects_in(definitions: list[SchemaObject], namespace: str) -> list[SchemaObject]:
+    """Returns the objects of one namespace, with their local names."""
+    return [_localized(obj) for obj in definitions if namespace_of(obj.name) == namespace]
+
+
+def _localized(obj: SchemaObject) -> SchemaObject:
+    return replace(obj, name=obj.local_name, needs=list(map(local_name, obj.needs)))
 
 
 def selected_ids(definitions: list[SchemaObject], database: str, table: str) -> set[int]:

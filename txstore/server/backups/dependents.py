@@ -8,14 +8,12 @@ deletes there.
 *Invariant*: no object that exists is replaced, and a living table gets nothing but its foreign keys and triggers.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from itertools import pairwise
 
 from txstore.protocol import lexer
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.roles import ADMIN
 from txstore.server.backups import renaming, schema
-from txstore.server.backups.archive import BackupError
 from txstore.server.backups.grants import Omission, SavedRoles
 
 
@@ -29,7 +27,7 @@ def describe(obj: SchemaObject) -> str:
 class Dependents:
     """Compares the dependents of the `restored` objects with the cluster.
 
-    `saved` has all objects of their database in the backup, and `existing` those in the cluster, by name.
+    `saved` has all objects of their database in the backup, and `existing` those that the cluster had before, by name.
     """
 
     def __init__(
@@ -43,18 +41,23 @@ class Dependents:
         self._existing = existing
         self._roles = roles
         self._dependents = schema.dependents(saved, restored)
+        self._restored = {obj.name for obj in restored} - existing.keys()  # the others are copies under new names
         self._lost = {obj.name for obj in restored + self._dependents}
-        self.missing = schema.to_create(saved, self._dependents, existing)
+        self.missing = schema.to_create(saved, self._dependents, existing.keys() | self._restored)
 
-    def obstacle(self, obj: SchemaObject, created: Collection[str]) -> str:
+    def obstacle(self, obj: SchemaObject, created: list[SchemaObject]) -> str:
         """Returns why one of the `missing` objects must not be created after the `created` ones, or else ""."""
         if obj.kind == schema.INDEX and obj.needs[0] in self._existing:
             return "building it would run code on the rows of a living table"
-        for needed in [self._saved[name] for name in obj.needs if name in self._saved and name not in created]:
+        restored = self._restored | {new.name for new in created}
+        for needed in [self._saved[name] for name in obj.needs if name in self._saved and name not in restored]:
             if needed.name not in self._existing:
                 return f"it needs {describe(needed)}, which is missing"
             if not self._roles.is_trusted(needed, self._existing[needed.name]):
                 return f"it needs {describe(needed)}, which has another owner now"
+        others = [saved for saved in self._saved.values() if saved.name not in restored]
+        for named in taken_names([obj], others, self._existing, self._roles):
+            return f"it uses {describe(named)}, whose name another role has taken"
         return ""
 
     def omission(self, obj: SchemaObject, cause: str) -> Omission:
@@ -91,28 +94,30 @@ class Dependents:
         return statements
 
 
-def refuse_captured_calls(restored: list[SchemaObject], existing: dict[str, SchemaObject]) -> None:
-    """Raises BackupError if a call in one of the `restored` objects, which exist by now, has got another meaning.
+def taken_names(
+    restored: list[SchemaObject], saved: list[SchemaObject], existing: dict[str, SchemaObject], roles: SavedRoles
+) -> list[SchemaObject]:
+    """Returns the `saved` objects that the `restored` ones would use, but whose names another role has taken.
 
-    A script names its functions, so an overload that was created after the backup wins if it fits better. A type of
-    that name turns the call into a cast (nodes/postgres/ddl/overloads.py). This looks at what PostgreSQL has chosen,
-    because a role could add the overload just after an earlier look. As elsewhere, `postgres` is trusted.
+    That role would choose the values of a sequence, the code behind a function or a view, or where rows go. What only
+    the body of a routine names counts too, even if that name now stands for an object of another kind.
     """
     own = {obj.name for obj in restored}
-    for saved in [obj for obj in restored if obj.name in existing]:
-        new_needs = set(existing[saved.name].needs).difference(saved.needs, own)
-        for needed in [existing[name] for name in sorted(new_needs) if name in existing]:
-            if needed.privileges.owner != ADMIN and (needed.kind in schema.ROUTINES or _is_called(needed, saved)):
-                raise BackupError(
-                    f"{describe(needed)} has taken over a call in {describe(saved)}, so it must be renamed or dropped"
-                )
-
-
-def _is_called(obj: SchemaObject, caller: SchemaObject) -> bool:
-    """Returns whether the caller's script has a call with the object's name, or with that of its array type."""
-    name = renaming.short_name(obj)
-    words = pairwise(token.text for token in lexer.tokenize(caller.script))
-    return any(following == "(" and lexer.name(word) in (name, f"_{name}") for word, following in words)
+    needed = {name for obj in restored for name in obj.needs} - own
+    # A routine's script has its own name too, which stands for no other object.
+    bodies = [(renaming.short_name(obj), schema.words_of(obj)) for obj in restored if obj.kind in schema.ROUTINES]
+    taken = [
+        obj
+        for obj in saved
+        if obj.name in existing and obj.kind not in (schema.SCHEMA, schema.EXTENSION, *schema.TABLE_PARTS)
+        if not (roles.is_trusted(obj, existing[obj.name]) or roles.is_original(obj, existing[obj.name]))
+    ]
+    return [
+        obj
+        for obj in taken
+        if obj.name in needed
+        or any(schema.is_named(obj, words) and renaming.short_name(obj) != name for name, words in bodies)
+    ]
 
 
 def _default_in(clause: str) -> str:

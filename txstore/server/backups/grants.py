@@ -138,12 +138,38 @@ class SavedRoles:
         """Returns whether the `present` object is the `saved` one itself, whoever owns it now."""
         return self.is_same_cluster and present.id == saved.id
 
+    def while_loading(self, saved: SchemaObject) -> SchemaObject:
+        """Returns the object as a hidden database has it while the rows are loaded.
+
+        It has its owner. What only computes is open to all, so that a later REVOKE cannot keep rows from coming back.
+        """
+        if schema.is_definer(saved):
+            return self.with_grants(saved)[0]
+        owner = self.owner(saved)
+        acl = (Grant(PUBLIC, owner, "USAGE"),) if saved.kind == schema.SCHEMA else None
+        return replace(saved, privileges=Privileges(owner, acl))
+
+    def all_with_grants(self, objects: list[SchemaObject]) -> tuple[list[SchemaObject], list[Omission]]:
+        """Returns the objects with the owners and grants that hold again, and what they lack."""
+        owned = schema.tables_of_sequences(objects)
+        granted = []
+        omissions = []
+        for obj in objects:
+            with_grants, lacking = self.with_grants(obj)
+            granted.append(with_grants)
+            omissions += lacking
+            # The sequence of a column changes its owner only together with its table.
+            if obj.id not in owned:
+                omissions += self.lost_owner(obj)
+        return granted, omissions
+
     def without_grants(self, saved: SchemaObject) -> SchemaObject:
         """Returns the object with only its owner. An ordinary routine or type that everybody may use stays so."""
         granted = self.with_grants(saved)[0]
         owner = granted.privileges.owner
-        acl = explicit_acl(granted) if schema.is_definer(saved) else granted.privileges.acl
-        own_acl = None if acl is None else tuple(grant for grant in acl if grant.grantee == owner)
+        is_open_by_default = saved.kind in (*schema.ROUTINES, *schema.TYPES)
+        is_closed = schema.is_definer(saved) or (is_open_by_default and granted.privileges.acl is not None)
+        own_acl = tuple(grant for grant in explicit_acl(granted) or () if grant.grantee == owner) if is_closed else None
         return replace(saved, privileges=Privileges(owner, own_acl))
 
     def with_grants(self, saved: SchemaObject, closed_because: str = "") -> tuple[SchemaObject, list[Omission]]:

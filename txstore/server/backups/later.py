@@ -4,7 +4,6 @@ A restore must not bring back access that was taken away later (revocations.py, 
 archive tell that. If the cluster that has made them still runs, it tells the rest.
 """
 
-import logging
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
@@ -15,8 +14,6 @@ from txstore.server.backups import dump
 from txstore.server.backups.archive import BackupError, Segment, Span, Timeline
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -47,22 +44,30 @@ class Later:
 
 
 def read_later(cluster: Cluster, snapshot: Snapshot, tables: Collection[int], jobs: ParallelJobs) -> Later:
-    """Reads all later definitions, and the newest rows of the `tables`. Raises StoreError or OSError."""
+    """Reads all later definitions, and the newest rows of the `tables`. Raises StoreError or OSError.
+
+    Raises BackupError if a segment is damaged, and neither a later full backup nor the cluster can take its place.
+    """
     inventory = snapshot.inventory
     later = Later(rows={id: {row.key: row for row in snapshot.versions(id)} for id in tables})
     spans = sorted([span for span in inventory.files if span.until > snapshot.ts], key=lambda span: span.until)
     jobs.show("looking for later revocations", 0)
+    damaged: dict[int, BackupError] = {}  # by the end of the segment
     while spans:
         read = 0
         try:
             for segment in inventory.timeline.read_all([inventory.files[span] for span in spans], Segment):
                 later.add(spans[read], segment.definitions, list(_rows_in(inventory.timeline, segment, tables)))
                 read += 1
-        except BackupError as error:  # a damaged file must not keep an earlier time from being restored
-            logger.warning("%s. If access was taken away in that file, it may come back", error)
+        except BackupError as error:
+            if spans[read].after:
+                damaged[spans[read].until] = error
         spans = spans[read + 1 :]
     if dump.cluster_id(cluster) == snapshot.cluster_id:
         _add_present(later, cluster, inventory.end)
+    if damaged and max(damaged) > later.listed_at:
+        advice = "To restore the access of the earlier time as it was, add --revive-access"
+        raise BackupError(f"{damaged[max(damaged)]}, so nothing tells which access was taken away in it. {advice}")
     later.definitions = [version for version in later.definitions if version.ts > snapshot.ts]
     return later
 

@@ -5,11 +5,12 @@ PostgreSQL has printed the scripts, so the names stand only in a few known place
 an object without its schema.
 
 If a type or a function of the table has changed since the backup, the table gets a copy of the old one under another
-name (`changed_since`, `creation_beside`).
+name (`changed_since`, `creation_with_copies`). `without_rivals` keeps newer overloads from taking over its calls.
 """
 
 from collections.abc import Iterator
 from itertools import pairwise, takewhile
+from uuid import uuid4
 
 from msgspec.structs import replace
 from psycopg.sql import Identifier
@@ -36,11 +37,7 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     """
     table = next(obj for obj in definitions if obj.name == name)
     old = short_name(table)
-    # The new name may repeat the table's schema.
-    new = new_name.removeprefix(name.removesuffix(old))
-    if "." in new or not 0 < len(new.encode()) <= MAX_NAME_BYTES or new.startswith(schema.RESERVED_PREFIX):
-        rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
-        raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
+    new = new_short_name(definitions, name, new_name) or old
     own = [obj for obj in definitions if obj is table or schema.is_owned(obj, table)]
     if new == old:
         return own, [obj for obj in definitions if obj not in own]
@@ -64,13 +61,29 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     return renamed, [obj for obj in definitions if obj not in own]
 
 
+def new_short_name(definitions: list[SchemaObject], name: str, new_name: str) -> str:
+    """Returns the short name that the table `name` gets, or "" if it keeps its own. Raises BackupError."""
+    old = short_name(next(obj for obj in definitions if obj.name == name))
+    # The new name may repeat the table's schema.
+    new = new_name.removeprefix(name.removesuffix(old))
+    if "." in new or not 0 < len(new.encode()) <= MAX_NAME_BYTES or new.startswith(schema.RESERVED_PREFIX):
+        rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
+        raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
+    return "" if new == old else new
+
+
 def changed_since(
-    own: list[SchemaObject], shared: list[SchemaObject], existing: dict[str, SchemaObject], roles: SavedRoles
+    own: list[SchemaObject],
+    shared: list[SchemaObject],
+    saved: list[SchemaObject],
+    existing: dict[str, SchemaObject],
+    roles: SavedRoles,
 ) -> list[SchemaObject]:
     """Returns the shared types and functions of which the table needs a copy, in the order of their creation.
 
-    These are the ones whose namesake among the cluster's `existing` objects does not fit the saved rows, and those that
-    need such a one. `own` and `shared` are the results of `rename`.
+    These are the ones whose namesake among the cluster's `existing` objects does not fit the saved rows, the
+    functions that another role has overloaded since the `saved` objects, and those that need such a one. `own` and
+    `shared` are the results of `rename`.
     """
     ordered = schema.in_dependency_order(shared)
     needed = {name for obj in own for name in obj.needs}
@@ -79,9 +92,11 @@ def changed_since(
         if obj.name in needed:
             needed.update(obj.needs)
     changed: dict[str, SchemaObject] = {}
-    for obj in ordered:
+    newer = [existing[name] for name in existing.keys() - {obj.name for obj in saved}]
+    for obj in [obj for obj in ordered if obj.name in needed and obj.kind in _COPIED_KINDS]:
         is_replaced = obj.name in existing and not _still_fits(obj, existing[obj.name], roles)
-        if obj.name in needed and obj.kind in _COPIED_KINDS and (is_replaced or changed.keys() & obj.needs):
+        rivals = _rivals(newer, {short_name(obj)}) if obj.kind == schema.FUNCTION else []
+        if is_replaced or changed.keys() & obj.needs or not all(roles.is_trusted(obj, rival) for rival in rivals):
             changed[obj.name] = obj
     return list(changed.values())
 
@@ -119,20 +134,40 @@ def copy_name(obj: SchemaObject, table: str) -> str:
     return f"{name}_{obj.id}"
 
 
-def creation_beside(
-    objects: list[SchemaObject], changed: list[SchemaObject], existing: dict[str, SchemaObject], table: str
-) -> list[str]:
-    """Returns the statements of one request that creates the objects, and gives the `changed` ones their `copy_name`.
-
-    The request renames the `existing` namesakes out of the way, creates the objects under their old names, renames the
-    copies, and gives the namesakes their names back. So the namesakes end up unchanged, and it is left to PostgreSQL to
-    find all uses of a name.
+def creation_with_copies(objects: list[SchemaObject], changed: list[SchemaObject], table: str) -> list[str]:
+    """Returns the request that creates the objects in a hidden database, and gives the `changed` ones their
+    `copy_name`. That leaves it to PostgreSQL to find all uses of a name.
     """
-    namesakes = [existing[obj.name] for obj in changed if obj.name in existing]
-    request = [_rename_sql(obj, short_name(obj), f"in the way {obj.id}") for obj in reversed(namesakes)]
-    request += [sql for creation in schema.pre_data(objects) for sql in creation.statements]
-    request += [_rename_sql(obj, short_name(obj), copy_name(obj, table)) for obj in reversed(changed)]
-    return request + [_rename_sql(obj, f"in the way {obj.id}", short_name(obj)) for obj in namesakes]
+    request = [sql for creation in schema.pre_data(objects) for sql in creation.statements]
+    return request + [_rename_sql(obj, short_name(obj), copy_name(obj, table)) for obj in reversed(changed)]
+
+
+def without_rivals(creation: schema.Creation, existing: dict[str, SchemaObject]) -> schema.Requests:
+    """Returns the requests of a creation, in which no `existing` object can take over a call.
+
+    A script names its functions, so a newer overload wins if it fits better, and a type of that name turns the call
+    into a cast (nodes/postgres/ddl/overloads.py). So each request renames these *rivals* out of the way, and gives them
+    their names back at its end. They stay unchanged, and PostgreSQL stores a text that cannot mean them. If there is no
+    such text, the node refuses the request.
+    """
+    rivals = rivals_of(creation.object, [obj for obj in existing.values() if obj.name not in creation.object.needs])
+    rivals.sort(key=lambda obj: obj.kind in schema.TYPES)  # the name of a routine has those of its types
+    away = {obj.id: uuid4().hex for obj in rivals}
+    before = [_rename_sql(obj, short_name(obj), away[obj.id]) for obj in rivals]
+    after = [_rename_sql(obj, away[obj.id], short_name(obj)) for obj in reversed(rivals)]
+    return [before + request + after for request in creation.requests]
+
+
+def rivals_of(caller: SchemaObject, objects: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns those of the objects that a call in the caller's script could mean."""
+    words = pairwise(token.text for token in lexer.tokenize(caller.script))
+    return _rivals(objects, {lexer.name(word) for word, following in words if following == "("})
+
+
+def _rivals(objects: list[SchemaObject], called: set[str]) -> list[SchemaObject]:
+    """Returns the objects that a call of one of these names could mean. An array type has "_" before its name."""
+    names = called | {name.removeprefix("_") for name in called}
+    return [obj for obj in objects if obj.kind in (*schema.ROUTINES, *schema.TYPES) and short_name(obj) in names]
 
 
 def _rename_sql(obj: SchemaObject, old: str, new: str) -> str:
@@ -153,11 +188,6 @@ def _needs_row_type(part: SchemaObject, table: SchemaObject, definitions: list[S
 def short_name(obj: SchemaObject) -> str:
     """Returns the object's name without its schema, quotes or arguments."""
     return lexer.name(_name_token(obj).text)
-
-
-def schema_prefix(obj: SchemaObject) -> str:
-    """Returns the SQL before the object's short name: its schema with a dot, or nothing."""
-    return obj.sql_name[: _name_token(obj).start]
 
 
 def _name_token(obj: SchemaObject) -> Token:

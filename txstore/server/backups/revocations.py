@@ -127,6 +127,7 @@ class Revocations:
 
     def _follow(self, later: Later) -> None:
         """Extends the histories by the later versions, and begins those of later objects."""
+        saved_ids = set(self._histories)
         dropped = dict[tuple[int, str, int], _History]()  # by timestamp, name and owner
         for version in sorted(later.definitions, key=lambda version: (version.ts, not version.is_dropped)):
             obj = version.object
@@ -135,6 +136,8 @@ class Revocations:
             key = version.ts, obj.name, obj.privileges.owner
             if (history := self._histories.get(obj.id) or dropped.get(key)) is None:
                 history = _History(obj, obj, 0, set(), set(), set())
+            # A restored object has its id from a hidden database, and so gets its name later.
+            if history.first.id not in saved_ids and _name(obj) not in history.names:
                 self._namesakes[_name(obj)].append(history)
             self._histories[obj.id] = history
             history.last = obj
@@ -146,14 +149,18 @@ class Revocations:
             if version.is_dropped:
                 dropped[key] = history
 
+    def _history(self, saved: SchemaObject) -> _History:
+        """Returns the object's own history. A built-in database that was never altered has no versions."""
+        return self._histories.get(saved.id) or _History(saved, saved, self._listed_at, set(), set(), _rights(saved))
+
     def _histories_of(self, saved: SchemaObject) -> list[_History]:
         """Returns the object's own history, and then those of its later namesakes."""
-        own = self._histories[saved.id]
+        own = self._history(saved)
         return [own, *(history for name in sorted(own.names) for history in self._namesakes.get(name, ()))]
 
     def is_known(self, saved: SchemaObject) -> bool:
         """Returns False if the object has disappeared within a gap, so that anything may have been revoked before."""
-        history = self._histories[saved.id]
+        history = self._history(saved)
         return history.is_dropped or history.seen_at >= self._listed_at
 
     def split(
@@ -177,7 +184,7 @@ class Revocations:
 
     def last_owner(self, saved: SchemaObject) -> int:
         """Returns the role to which the object was last handed over, or else its saved owner."""
-        return self._histories[saved.id].last.privileges.owner
+        return self._history(saved).last.privileges.owner
 
     def owner(self, saved: SchemaObject) -> int:
         """Returns the owner for a restored object, which is never one that has lost it since.

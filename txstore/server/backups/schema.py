@@ -14,7 +14,6 @@ from psycopg.sql import Identifier
 from txstore.protocol import temporary
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.roles import NO_GRANTS, SET_PRIVILEGES, system_statement
 from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
@@ -39,6 +38,7 @@ EXTENSION = "extension"
 DATABASE = "database"
 ROUTINES = (FUNCTION, PROCEDURE, AGGREGATE)
 TYPES = ("type", "domain")
+TABLE_PARTS = (INDEX, PRIMARY_KEY, FOREIGN_KEY, TRIGGER)  # these have no privileges of their own
 
 PUBLIC_SCHEMA = "public."  # the name of that schema in the catalog
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
@@ -150,7 +150,7 @@ def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     tables = [obj for obj in definitions if obj.name == name and obj.kind == TABLE and not is_system(obj)]
     if not tables:
         raise BackupError(f"there was no table {name} at that time: give the name that it had then, as in shop.orders")
-    return _with_needs(definitions, tables)
+    return with_needs(definitions, tables)
 
 
 def dependents(definitions: list[SchemaObject], objects: list[SchemaObject]) -> list[SchemaObject]:
@@ -178,10 +178,10 @@ def to_create(
     A materialized view does not count as a table here.
     """
     missing = {obj.name: obj for obj in definitions if obj.name not in existing and not has_own_rows(obj)}
-    return _with_needs(list(missing.values()), [obj for obj in wanted if obj.name in missing])
+    return with_needs(list(missing.values()), [obj for obj in wanted if obj.name in missing])
 
 
-def _with_needs(definitions: list[SchemaObject], objects: list[SchemaObject]) -> list[SchemaObject]:
+def with_needs(definitions: list[SchemaObject], objects: list[SchemaObject]) -> list[SchemaObject]:
     """Returns the objects and the definitions that they need, directly or not. A table comes with its parts."""
     by_name = {obj.name: obj for obj in definitions}
     needed = set[str]()
@@ -203,11 +203,19 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
     """
     if caller.kind != FUNCTION:
         return []
-    words = {"public", *_WORD.findall(caller.script.lower())}
-    named = [obj for obj in definitions if words.issuperset(_WORD.findall(obj.sql_name.partition("(")[0].lower()))]
-    return [obj for obj in named if obj.kind.startswith(_COMPUTING)] + [
-        obj for obj in definitions if obj.kind == "extension"
-    ]
+    words = words_of(caller)
+    named = [obj for obj in definitions if obj.kind.startswith(_COMPUTING) and is_named(obj, words)]
+    return named + [obj for obj in definitions if obj.kind == EXTENSION]
+
+
+def words_of(obj: SchemaObject) -> set[str]:
+    """Returns the words of the object's script in lower case, also those in the body of a routine."""
+    return {"public", *_WORD.findall(obj.script.lower())}
+
+
+def is_named(obj: SchemaObject, words: set[str]) -> bool:
+    """Returns whether a script with these `words_of` may mean the object."""
+    return words.issuperset(_WORD.findall(obj.sql_name.partition("(")[0].lower()))
 
 
 def catalog_after(
@@ -232,10 +240,6 @@ def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
             if obj.shard_by:
                 first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in obj.shard_by)})"
             ddl = [first, *(statements(primary_keys[obj.name].script) if obj.name in primary_keys else ()), *others]
-            # A restore creates a routine as `postgres`, and sets its privileges later. Until then, this one would run
-            # with all rights of `postgres`.
-            if is_definer(obj):
-                ddl.append(f"REVOKE ALL ON ROUTINE {obj.sql_name} FROM PUBLIC")
             creations.append(Creation(obj, ddl))
     return creations
 
@@ -243,18 +247,6 @@ def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
 def post_data(definitions: list[SchemaObject]) -> list[Creation]:
     """Returns the foreign keys and triggers. They come last, so that tables and rows can be loaded in any order."""
     return [Creation(obj, statements(obj.script)) for obj in definitions if obj.kind in (FOREIGN_KEY, TRIGGER)]
-
-
-def privileges(definitions: list[SchemaObject], present: dict[str, SchemaObject]) -> Requests:
-    """Returns the requests that give the objects their owners and grants, unless the `present` ones have them.
-
-    They name roles by their ids, so these must mean the same roles in the cluster (grants.py).
-    """
-    return [
-        [system_statement(SET_PRIVILEGES, {obj.name: obj.privileges})]
-        for obj in definitions
-        if obj.privileges != (present[obj.name].privileges if obj.name in present else NO_GRANTS)
-    ]
 
 
 def in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:

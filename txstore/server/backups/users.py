@@ -2,7 +2,8 @@
 
 It works on the rows of STATE_TABLE (txstore/server/state/remote.py), as they were saved and as they were last seen.
 
-*Invariant*: whoever has a right or a token after the restore had it at both times. Passwords are the newest ones.
+*Invariant*: whoever has a right or a token after the restore had it at both times. Passwords are the newest ones,
+also those of registered databases.
 """
 
 import json
@@ -22,7 +23,15 @@ GROUPS = "auth_group"
 _TOKENS = "knox_authtoken"
 _ROLE_OPTIONS = "txstore_roleoptions"
 _ENDED_SESSIONS = "txstore_endedsession"
-_LINKS = ("auth_user_groups", "auth_user_user_permissions", "auth_group_permissions")
+_DATABASES = "databases_database"  # the registered ones
+_SERVICES = "txstore_serviceinstance"
+_LINKS = (
+    "auth_user_groups",
+    "auth_user_user_permissions",
+    "auth_group_permissions",
+    "databases_database_users",
+    "databases_database_groups",
+)
 _SECRETS = ("txstore_sqlpassword", "txstore_admintoken")
 _HEAD = "head"
 
@@ -59,7 +68,7 @@ def _access(saved: _Tables, newest: _Tables) -> _Tables:
         for key, old, new in in_both(USERS)
         if created_second(old) == created_second(new)
     }
-    tables = {kind: {key: new for key, _, new in in_both(kind)} for kind in (GROUPS, _TOKENS)}
+    tables = {kind: {key: new for key, _, new in in_both(kind)} for kind in (GROUPS, _TOKENS, _DATABASES)}
     tables |= {kind: newest[kind] for kind in _SECRETS}
     for kind in _LINKS:
         links = set(map(_ends, newest[kind].values()))
@@ -70,6 +79,7 @@ def _access(saved: _Tables, newest: _Tables) -> _Tables:
         for key, old in saved[_ROLE_OPTIONS].items()
         if old["role"] in roles or old["role"] < FIRST_USER
     }
+    tables[_SERVICES] = {key: row for key, row in saved[_SERVICES].items() if str(row["owner_id"]) in users}
     return {USERS: users, _ENDED_SESSIONS: saved[_ENDED_SESSIONS] | newest[_ENDED_SESSIONS]} | {
         kind: {key: row for key, row in rows.items() if "user_id" not in row or str(row["user_id"]) in users}
         for kind, rows in tables.items()

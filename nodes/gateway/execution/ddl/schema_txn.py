@@ -116,7 +116,7 @@ class SchemaTxn:
         if planned.fragment is None:
             return
         change = planned.change
-        catalog = self.catalog.after(change)
+        catalog = self.catalog.after(change, planned.max_layer_bytes)
         self._used += change.version - self.last_version
         self.last_version = change.version
         await self._run_on_user_shards(planned.fragment, deadline)

@@ -20,8 +20,9 @@ from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
 from txstore.server.backups import logins
 from txstore.server.backups.archive import SECOND, BackupError, Inventory, Span, time_text
+from txstore.server.backups.destination import IncompleteRestore
 from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import IncompleteRestore, restore
+from txstore.server.backups.restore import restore
 from txstore.server.backups.targets import Target, TargetFinder
 from txstore.server.backups.terminal import one_line
 from txstore.server.backups.transactions import largest_commits, namesakes
@@ -94,16 +95,16 @@ class Command(BaseCommand):
             with bulk.jobs_with_progress(jobs) as runner:
                 summary = _restore(finder, runner, target.table, new_name, drill, options)
         except IncompleteRestore as error:
-            record(TxnOutcome.UNKNOWN, "has failed, and may have left a part of the backup")
+            record(TxnOutcome.UNKNOWN, "has failed while it was publishing")
             raise CommandError(f"{failed}: {error}.") from error
         except (BackupError, ImproperlyConfigured, StoreError, OSError) as error:
             record(TxnOutcome.DID_NOT_HAPPEN, "has failed, and restored nothing")
             raise CommandError(f"{failed}: {error}. Nothing was restored.") from error
-        except KeyboardInterrupt as interrupt:
-            record(TxnOutcome.UNKNOWN, "was stopped, and may have left a part of the backup")
-            message = "Stopped." if drill or options["list"] else "Stopped; the cluster may have a part of the backup."
-            if interrupt.args and not drill:
-                message = f"Stopped; the cluster may have a part of the backup: {interrupt}."
+        except KeyboardInterrupt:
+            record(TxnOutcome.UNKNOWN, "was stopped")
+            message = (
+                "Stopped. Nothing was restored, unless it was being published." if action == "restore" else "Stopped."
+            )
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
         self.stdout.write(summary)
         record(TxnOutcome.HAPPENED, summary.splitlines()[0])
