@@ -47,7 +47,12 @@ NODE_CODE = 0xFFFE
 
 
 class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=360):
-    """Marks a journal as having the formats of 0.6.0. Older code does not know the tag, so it refuses the data."""
+    """Marks a journal as having the formats of 0.6.0. Older code does not know the tag, so it refuses the data.
+
+    `upgraded_040_ts` is the time at which the node has taken over the data from 0.4.0, or 0.
+    """
+
+    upgraded_040_ts: int = 0
 
 
 class FormatMarker050(msgspec.Struct, array_like=True, frozen=True, tag=299):

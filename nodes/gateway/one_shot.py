@@ -797,7 +797,7 @@ class OneShotRequest:
     def _replay(self, record: KeyRecord) -> Reply:
         """Answers with the outcome that the key already has."""
         assert self._idempotency_key is not None, "only a keyed request meets a record of its key"
-        response = self._idempotency_key.replay(record)
+        response = self._idempotency_key.replay(record, self._gateway.upgraded_040_ts)
         if isinstance(response, StoreError):
             raise response
         response.ts = max(response.ts, self.request.session_token)

@@ -18,6 +18,7 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,7 @@ from nodes.hangs import send_heartbeat
 from nodes.messages import (
     NODE_CODE,
     FormatMarker,
+    FormatMarker050,
     RecoveryPoint,
     SegmentBoundaries,
     SegmentBoundary,
@@ -74,6 +76,7 @@ from nodes.storage.stores import SqliteStores
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.helpers import HelperWatch
 from txstore.errors import Corrupt, ReplicaStopped, Unavailable
+from txstore.protocol import ids
 from txstore.protocol.messages import NodeList
 from txstore.protocol.placement import DEFAULT_INITIAL_SHARDS
 from txstore.protocol.samples import Sample
@@ -179,7 +182,8 @@ class Node:
             new_records += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
         elif FormatMarker not in own_records:  # an earlier version has written the data
             check_upgradable(own_records, self.config.data.glob("engines/s*.db"))
-            new_records.append(FormatMarker())
+            is_040 = FormatMarker050 not in own_records
+            new_records.append(FormatMarker(ids.timestamp_at(datetime.now(UTC)) if is_040 else 0))
         new_records.append(BootCount(own_records[BootCount].count + 1 if BootCount in own_records else 1))
         own_records.update({type(record): record for record in new_records})
         for record in new_records:
@@ -196,6 +200,7 @@ class Node:
             self._check_topology(identity)
         self._boot: int = own_records[BootCount].count
         self._incarnation: bytes = own_records[Incarnation].incarnation
+        self._marker: FormatMarker = own_records[FormatMarker]
         self._recovery_point: RecoveryPoint = own_records.get(RecoveryPoint, RecoveryPoint())
         self._boundaries: list[SegmentBoundary] = (
             own_records[SegmentBoundaries].boundaries if SegmentBoundaries in own_records else []
@@ -275,12 +280,13 @@ class Node:
             boundaries=self._boundaries,
             locality=self.config.locality,
         )
+        self.driver.gateway.upgraded_040_ts = self._marker.upgraded_040_ts
         self.driver.recovery_points.start(self._recovery_point)
         log.info("n%d takes part in cluster %s (boot %d)", self.config.node, identity.cluster_id.hex(), self._boot)
 
     def _node_records(self, identity: ClusterIdentity) -> list[bytes]:
         """Returns the node's own records, which must survive when old journal segments are deleted."""
-        own_records = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), FormatMarker())
+        own_records = (Incarnation(self._incarnation), BootCount(self._boot), identity, Bootstrapped(), self._marker)
         return [encode_record((NODE_CODE, record)) for record in own_records]
 
     # -- the driver's Network interface

@@ -1,6 +1,6 @@
 """Describes the formats of the journal and the stores, and compares two such descriptions.
 
-`python -m tests.releases.formats` records the description of this code in formats.json.
+`python -m tests.releases.formats` records the description of this code in the folder of its version.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ from nodes.sql.keys import shard_slot
 from nodes.sql.schema import TableDef
 from nodes.storage import segments
 from nodes.storage.sqlite import store
-from tests.releases import RECORDED_FORMATS, changelog_headings
+from tests.releases import FOLDER, changelog_headings
 from txstore.protocol import ids
 from txstore.protocol.requests import Result
+from txstore.version import VERSION
 
 MEMBER = "value"  # the key of an enum's member begins with this word
 KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"\xff"}
@@ -95,4 +96,5 @@ def _tables(group: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    RECORDED_FORMATS.write_text(json.dumps(describe()) + "\n")
+    (FOLDER / VERSION).mkdir(exist_ok=True)
+    (FOLDER / VERSION / "formats.json").write_text(json.dumps(describe()) + "\n")

@@ -1,8 +1,7 @@
-"""This version reads the data of the previous release. docs/how-to/upgrading.md has the rules."""
+"""This version reads the data of the releases before. docs/how-to/upgrading.md has the rules."""
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 from enum import IntEnum
@@ -14,7 +13,7 @@ from django.core.management import call_command
 from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 
-from tests.releases import PREVIOUS_FORMATS, RECORDED_FORMATS, changelog_headings, formats
+from tests.releases import RELEASES, changelog_headings, formats, recorded_formats
 from tests.support.lint import ROOT
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
@@ -27,12 +26,12 @@ def message(*fields: Any, tag: int = 1) -> Any:
     return msgspec.defstruct("Message", fields, array_like=True, tag=tag)
 
 
-@pytest.fixture(params=[PREVIOUS_FORMATS, RECORDED_FORMATS], ids=["previous", "newest"])
+@pytest.fixture(params=RELEASES)
 def previous(request: pytest.FixtureRequest) -> dict[str, Any]:
-    return json.loads(request.param.read_text())
+    return recorded_formats(request.param)
 
 
-def test_all_that_the_previous_release_has_stored_can_be_decoded(previous: dict[str, Any]) -> None:
+def test_all_that_a_release_has_stored_can_be_decoded(previous: dict[str, Any]) -> None:
     pairs = zip(previous["stored"], formats.describe()["stored"], strict=True)
     assert [change for old, new in pairs for change in formats.incompatibilities(old, new)] == []
 
@@ -40,7 +39,7 @@ def test_all_that_the_previous_release_has_stored_can_be_decoded(previous: dict[
 def test_the_recording_is_that_of_the_newest_release() -> None:
     """A later recording would hide the changes that break an upgrade."""
     promised = [each for each in changelog_headings() if "released" not in each]
-    assert json.loads(RECORDED_FORMATS.read_text())["release"] == promised[0]
+    assert recorded_formats(RELEASES[-1])["release"] == promised[0]
 
 
 def test_files_and_the_placement_of_keys_are_unchanged(previous: dict[str, Any]) -> None:

@@ -1,28 +1,25 @@
-"""Django's database of the previous release is migrated, and an older one is refused."""
+"""Django's database of each release is migrated, and an older one is refused."""
 
 import os
 import sqlite3
 import subprocess
 import sys
-import tarfile
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from django_celery_beat.models import PeriodicTask
 
-from tests.releases import PREVIOUS_RELEASE
+from tests.releases import RELEASES, unpack
 from tests.support.lint import ROOT
 from tests.support.waiting import TIMEOUT_S
 from txstore.server.config.data_dir import DataDir
 
 
 @pytest.fixture
-def data_dir(tmp_path: Path) -> DataDir:
-    """Returns a data directory of 0.4.0, without its nodes."""
-    with tarfile.open(PREVIOUS_RELEASE / "cluster.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(tmp_path, [member for member in archive if Path(member.name).parent.name == "var"])
+def data_dir(tmp_path: Path, request: pytest.FixtureRequest) -> DataDir:
+    """Returns a data directory of 0.4.0, or of the release that the test names."""
+    unpack(getattr(request, "param", "0.4.0"), tmp_path)
     return DataDir(tmp_path / "var")
 
 
@@ -33,7 +30,8 @@ def manage(data_dir: DataDir, command: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.django_db
-def test_a_database_of_0_4_0_keeps_its_tasks_and_gets_the_new_ones(data_dir: DataDir) -> None:
+@pytest.mark.parametrize("data_dir", RELEASES, indirect=True)
+def test_a_database_keeps_its_tasks_and_gets_the_new_ones(data_dir: DataDir) -> None:
     select_tasks = "SELECT id, name, kwargs FROM django_celery_beat_periodictask"
     with closing(sqlite3.connect(data_dir.database_file)) as database:
         before = set(database.execute(select_tasks))
@@ -41,7 +39,7 @@ def test_a_database_of_0_4_0_keeps_its_tasks_and_gets_the_new_ones(data_dir: Dat
         assert prepared.returncode == 0, prepared.stderr
         after = set(database.execute(select_tasks))
         recorded = set(database.execute("SELECT name FROM django_migrations"))
-    assert before < after
+    assert before <= after
     assert sorted(name for _, name, _ in after) == sorted(PeriodicTask.objects.values_list("name", flat=True))
     assert {("0001_squashed_0017",), ("0001_squashed_0008",)} <= recorded, "worker and beat wait for these names"
 

@@ -7,7 +7,7 @@ load finds the line at fault.
 
 *Invariant*: batches commit in the order of the file, each under an idempotency key that follows from the load's key and
 the number of rows before it. So the committed rows are always the file's first ones, and a load that is resumed with
-the same key commits none of them twice.
+the same key commits none of them twice, even if it would end its batches at other rows.
 """
 
 from __future__ import annotations
@@ -25,17 +25,20 @@ from msgspec.structs import replace
 from txstore.client import arguments, pages
 from txstore.client.arguments import AsOf
 from txstore.client.bulk import formats
-from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, batches
+from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, batches, resized
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.bulk.records import Record, from_dict
 from txstore.client.statements import Params, Rows, statement
 from txstore.client.transaction import AsyncTransaction
-from txstore.errors import BadRequest, StoreError, TxnOutcome
+from txstore.errors import BadRequest, KeyReused, StoreError, TxnOutcome
 from txstore.protocol.requests import PAGE_ROWS, Reply, Request, Statement, Value
 
 File = str | PathLike[str] | IO[bytes]
 Source = File | Iterable[Mapping[str, Any]] | LoadBatch
 Progress = Callable[[int], object]
+
+# Such a trigger can leave rows out, and then a batch inserts fewer rows than it has.
+_HAS_BEFORE_ROW_TRIGGER = "SELECT FROM pg_trigger WHERE tgrelid = $1::text::regclass AND tgtype & 7 = 7"
 
 
 def batch_key(key: UUID, rows_before: int) -> UUID:
@@ -91,6 +94,12 @@ async def _try_batch(batch: LoadBatch, txn: AsyncTransaction) -> StoreError | No
 def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError:
     """Returns the error with the line at fault, and with what a caller needs to continue."""
     info = error.info
+    if isinstance(error, KeyReused):
+        message = (
+            f"other rows than those from row {committed + 1} on are committed under this key, and nothing was added to "
+            "them. Check what the table has: with a new key, all rows are loaded, even those that it has already"
+        )
+        return StoreError.of(replace(info, message=message, statement=-1, detail={"key": str(key)}))
     line = error.info.detail.get("line")
     prefix = f"line {line}: " if line else ""
     suffix = ", and the next batch may be" if info.outcome == TxnOutcome.UNKNOWN else ""
@@ -206,10 +215,19 @@ class BulkMixin(ABC):
             try:
                 layout, _ = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
-                pending = [records] if isinstance(records, LoadBatch) else batches(layout, records, skip, batch_rows)
-                for batch in pending:
-                    reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
-                    load_ts = load_ts or reply.commit_ts
+                if isinstance(records, LoadBatch):
+                    pending, batch_rows = iter([records]), 0
+                else:
+                    pending = batches(layout, records, skip, batch_rows)
+                while batch := next(pending, None):
+                    try:
+                        reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
+                        load_ts = load_ts or reply.commit_ts
+                    except KeyReused as error:
+                        is_resized = batch_rows and error.info.detail.get("row_count") not in (None, len(batch.rows))
+                        if is_resized:  # an earlier run has ended this batch at another row
+                            batch, pending = resized(batch, pending, error.info.detail["row_count"])
+                        await self._confirm_committed(error, layout, batch, bool(is_resized), timeout)
                     committed += len(batch.rows)
                     if progress is not None:
                         progress(committed)
@@ -274,6 +292,19 @@ class BulkMixin(ABC):
             if is_row_error(error):
                 raise await locate_bad_row(error, batch, self.transaction(timeout)) from None
             raise
+
+    async def _confirm_committed(
+        self, error: KeyReused, layout: TableLayout, batch: LoadBatch, is_resized: bool, timeout: float | None
+    ) -> None:
+        """Raises KeyReused unless the batch is what an earlier run has committed under the key that `error` refuses."""
+        if error.info.detail.get("row_count") != len(batch.rows):
+            raise error
+        if error.info.detail["is_comparable"]:
+            await self.submit(self._request(batch.statements(), timeout, error.info.transaction))
+        elif is_resized:  # 0.4.0 has committed it, and the number of its rows is all that is known
+            reply = await self.submit(self._request([statement(_HAS_BEFORE_ROW_TRIGGER, [layout.sql_name])], timeout))
+            if reply.results[0].rows:
+                raise error
 
 
 def _name_of(file: object) -> object:

@@ -39,28 +39,35 @@ _result_decoder: Any = msgspec.msgpack.Decoder(tuple[list[str], list[Result]])
 class IdempotencyKey:
     """The idempotency key of one request, with the request's digest.
 
-    `text` is the key as its user wrote it, and `key` is its stored form.
+    `text` is the key as its user wrote it, and `key` is its stored form. `is_load` says that the request is one batch
+    of a load (txstore/client/loading.py).
     """
 
-    def __init__(self, text: str, key: bytes, digest: bytes) -> None:
+    def __init__(self, text: str, key: bytes, digest: bytes, is_load: bool) -> None:
         self.text = text
         self.key = key
         self._digest = digest
+        self._is_load = is_load
 
     def binding(self, shards: list[str], results: Results) -> KeyBinding:
         """Returns what the commit group stores under the key if the request commits with these results."""
         encoded = _encoder.encode((shards, results))
         return KeyBinding(self.key, self._digest, encoded if len(encoded) <= MAX_RESULT_BYTES else b"")
 
-    def replay(self, record: KeyRecord) -> Reply | StoreError:
+    def replay(self, record: KeyRecord, upgraded_040_ts: int) -> Reply | StoreError:
         """Returns the answer to this request, given that its key already has a record."""
         # A record without a transaction means that the key was fenced.
         if not record.txn:
             return TransactionAborted("nothing will ever be committed under this key: it is fenced")
-        if record.digest != self._digest:
-            message = "this key belongs to another request, which was committed; nothing happened now: use a new key"
-            return KeyReused(message, transaction=self.text)
         shards, results = _result_decoder.decode(record.result) if record.result else ([], [])
+        if record.digest != self._digest:
+            detail: dict[str, Any] = {}
+            if self._is_load and results and not results[0].columns:
+                # The load may have ended this batch at another row. 0.4.0 sent its rows in another form, so their
+                # digest cannot be compared.
+                detail = {"row_count": results[0].row_count, "is_comparable": record.commit_ts >= upgraded_040_ts}
+            message = "this key belongs to another request, which was committed; nothing happened now"
+            return KeyReused(message, transaction=self.text, detail=detail)
         id = ids.to_text(record.txn)
         ts = record.commit_ts
         return Reply(id, TxnState.COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
@@ -90,7 +97,8 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
         if statement.context.search_path != ("public",)
     ]
     content = _encoder.encode((statements, request.read_only, *times, *databases, *paths))
-    return IdempotencyKey(request.key.lower(), key, hashlib.blake2b(content, digest_size=16).digest())
+    digest = hashlib.blake2b(content, digest_size=16).digest()
+    return IdempotencyKey(request.key.lower(), key, digest, any(statement.is_copy for statement in request.statements))
 
 
 def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus | StoreError:

@@ -42,6 +42,7 @@ class Services(ABC):
     snapshots: SnapshotRegistry  # the snapshots that clients use in several requests
     statements: StatementProcessor  # planning, merging, and work in worker processes
     statistics: StatementStatistics
+    upgraded_040_ts: int = 0  # 0.4.0 has committed the transactions before this timestamp (`FormatMarker`)
 
     @abstractmethod
     def submit(

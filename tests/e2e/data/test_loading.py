@@ -27,7 +27,7 @@ from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
 from txstore.client import Cluster, aio
 from txstore.client.bulk.layout import FORMATS
-from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.errors import BadRequest, KeyReused, NotFound, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.server.api.endpoints.rows import TYPES
@@ -228,6 +228,24 @@ def test_an_error_names_its_line_and_the_load_can_continue(
     assert client.query(f"SELECT count(*), max(id) FROM {staff}")[0] == [40, 39]
     assert client.load(staff, people(), "csv", skip=40, idempotency_key=info.detail["key"]) == 100
     assert client.query(f"SELECT count(*) FROM {staff}")[0] == [100]
+
+
+@pytest.mark.parametrize("batch_rows", [7, 30, 45, 1_000])
+def test_a_load_continues_with_batches_of_another_size_but_not_with_other_rows(
+    client: Cluster, batch_rows: int
+) -> None:
+    name = table(client, "(n INT)")
+    key = uuid.uuid4()
+    rows = [{"n": n} for n in range(100)]
+    client.load(name, rows[:60], batch_rows=30, idempotency_key=key)
+    for others in (rows[1:], rows[:20]):
+        with pytest.raises(KeyReused, match="other rows than those from row 1 on are committed under this key"):
+            client.load(name, others, batch_rows=batch_rows, idempotency_key=key)
+    with pytest.raises(KeyReused):
+        client.load(name, rows, batch_rows=0, idempotency_key=key)
+    assert client.load(name, rows, batch_rows=batch_rows, idempotency_key=key) == 100
+    assert client.load(name, rows, batch_rows=11, idempotency_key=key) == 100
+    assert client.query(f"SELECT n FROM {name} ORDER BY n")[:] == [[n] for n in range(100)]
 
 
 def test_no_value_is_dropped_silently(client: Cluster) -> None:

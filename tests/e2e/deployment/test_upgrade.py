@@ -6,13 +6,12 @@ import json
 import signal
 import subprocess
 import sys
-import tarfile
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import msgspec
 import psycopg
@@ -22,7 +21,7 @@ from nodes.core.bootstrap import Incarnation
 from nodes.messages import NODE_CODE, ObsoleteFormatMarker
 from nodes.runtime.node import open_store
 from nodes.storage.journal import Journal
-from tests.releases import PREVIOUS_FORMATS, PREVIOUS_RELEASE
+from tests.releases import RELEASES, record, recorded_formats, unpack
 from tests.support import bank
 from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster
@@ -35,11 +34,12 @@ from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import AuthenticationFailed, ConstraintViolation
+from txstore.errors import AuthenticationFailed, ConstraintViolation, KeyReused
 from txstore.server.config.data_dir import DataDir
 from txstore.version import VERSION
 
 SINGLE_NODE: dict[str, Any] = {"nodes": 1, "shards": 2, "replicas": 1, "restart_s": None}
+ISOLATION = {"0.4.0": "serializable", "0.5.0": "read committed"}  # the default that each gave to its databases
 
 
 @contextmanager
@@ -79,11 +79,11 @@ def test_up_keeps_rows_keys_and_tokens_after_a_crash(tmp_path: Path) -> None:
     assert log_errors(data_dir.path) == []
 
 
-def append_to_journal(data: Path, code: int, record: Any) -> None:
+def append_to_journal(data: Path, code: int, entry: Any) -> None:
     synced = threading.Event()
     with closing(Journal(data, on_durable=lambda ticket: synced.set(), on_failure=print)) as journal:
         list(journal.replay())
-        journal.append([msgspec.msgpack.encode([code, record])])
+        journal.append([msgspec.msgpack.encode([code, entry])])
         journal.submit()
         assert synced.wait(TIMEOUT_S)
 
@@ -103,7 +103,7 @@ def violated_sqlstate(client: Cluster, sql: str) -> str:
 
 
 def check_goods(client: Cluster) -> None:
-    """Uses what tests/releases/0.4.0/data.sql has created."""
+    """Uses what tests/releases/data.sql has created."""
     assert list(client.query("SELECT * FROM totals ORDER BY 1")) == [["k1", 14], ["k2", 8]]
     row = client.query("SELECT size::text, price::text, picture FROM goods WHERE code = 'a'")[0]
     assert row == ["small", "1.5", b"\x00\xff"]
@@ -113,10 +113,15 @@ def check_goods(client: Cluster) -> None:
     assert client.execute("INSERT INTO goods (weight) VALUES (1) RETURNING id > 3, stock").rows == [[True, 7]]
 
 
-def unpack(name: str, folder: Path) -> None:
-    with tarfile.open(PREVIOUS_RELEASE / name) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(folder)
+def check_keys(client: Cluster, api: ApiClient) -> None:
+    """Repeats the requests and loads that the release has committed under idempotency keys, and finishes one load."""
+    for _ in range(2):
+        record.send_with_keys(client, api, record.FILE_ROWS)
+    counts = client.query("SELECT via, count(*), count(DISTINCT n) FROM payments GROUP BY via")
+    loads = dict.fromkeys(["rest load", "dicts", "stopped", "wide"], record.FILE_ROWS)
+    assert sorted(counts) == sorted([via, rows, rows] for via, rows in {"client": 1, "rest": 1, **loads}.items())
+    with pytest.raises(KeyReused):
+        client.load("payments", [{"via": "fewer"}], idempotency_key=UUID(int=4))
 
 
 @pytest.mark.long
@@ -138,14 +143,15 @@ def test_without_the_setting_a_new_cluster_gets_two_shards_and_an_old_one_keeps_
             cluster.terminate()
 
 
-def previous_release_can_read(data: Path) -> bool:
+def can_read(release: str, data: Path) -> bool:
     with closing(Journal(data, on_durable=print, on_failure=print)) as journal:
-        tags = {f"array {msgspec.msgpack.decode(record)[1][0]}" for record in journal.replay()}
-    return tags <= json.loads(PREVIOUS_FORMATS.read_text())["stored"][0].keys()
+        tags = {f"array {msgspec.msgpack.decode(entry)[1][0]}" for entry in journal.replay()}
+    return tags <= recorded_formats(release)["stored"][0].keys()
 
 
-def test_a_cluster_of_0_4_0_that_was_killed_under_load_opens_in_place_and_cannot_go_back(tmp_path: Path) -> None:
-    unpack("cluster.tar.xz", tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_cluster_that_was_killed_under_load_opens_in_place_and_cannot_go_back(tmp_path: Path, release: str) -> None:
+    unpack(release, tmp_path)
     transfers = json.loads((tmp_path / "transfers.json").read_text())
     data_dir = DataDir(tmp_path / "var")
     variables = ports()
@@ -159,19 +165,22 @@ def test_a_cluster_of_0_4_0_that_was_killed_under_load_opens_in_place_and_cannot
                 eventually(lambda: "s2" in [group.group for group in operator.placement().groups if group.is_retired])
             assert whole_transfers(client) >= set(transfers["committed"])
             check_goods(client)
+            check_keys(client, ApiClient(f"{HOST}:{variables['TXSTORE_WEB_PORT']}", data_dir.api_token()))
         url = f"postgresql://clerk:from-the-release-before@{HOST}:{variables['TXSTORE_SQL_PORT']}/txstore"
         with psycopg.connect(url) as connection:
             assert connection.execute("SELECT count(*) FROM audit.changes").fetchone() == (1,)  # by the trigger
-            assert connection.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
+            assert connection.execute("SHOW transaction_isolation").fetchone() == (ISOLATION[release],)
         assert log_errors(data_dir.path) == []
     finally:
         terminate(up)
-    assert not previous_release_can_read(data_dir.node_folder(1) / "data")
+    assert not can_read(release, data_dir.node_folder(1) / "data")
 
 
-@pytest.mark.parametrize("name", ["cluster.tar.xz", "obsolete.tar.xz"])
-def test_a_backup_of_0_4_0_is_restored(tmp_path: Path, name: str) -> None:
-    unpack(name, tmp_path)
+@pytest.mark.parametrize(
+    ("release", "name"), [*((release, "cluster.tar.xz") for release in RELEASES), ("0.4.0", "obsolete.tar.xz")]
+)
+def test_a_backup_is_restored(tmp_path: Path, release: str, name: str) -> None:
+    unpack(release, tmp_path, name)
     with running_cluster(tmp_path / "new", **SINGLE_NODE) as cluster, cluster.client() as client:
         web = WebServer(cluster, TXSTORE_BACKUPS=str(tmp_path / "backups"))
         with Shell(web) as shell:
@@ -189,21 +198,21 @@ def test_a_backup_of_0_4_0_is_restored(tmp_path: Path, name: str) -> None:
         client.execute("CREATE DATABASE later")
         levels = {each.name: each.settings["default_transaction_isolation"] for each in client.databases()}
         assert levels.pop("later") == "read committed"
-        assert set(levels.values()) == {"serializable"}
+        assert set(levels.values()) == {ISOLATION[release]}
 
 
 def test_a_form_from_before_0_4_0_is_refused_by_name_and_0_4_0_can_go_on(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
-    unpack("obsolete.tar.xz", cluster.data_dir(1))
+    unpack("0.4.0", cluster.data_dir(1), "obsolete.tar.xz")
     assert "(goods_id_seq), and is unchanged. Make a backup with 0.4.0" in startup_error(cluster, 1)
-    assert previous_release_can_read(cluster.data_dir(1) / "data")
+    assert can_read("0.4.0", cluster.data_dir(1) / "data")
     cluster.terminate()
 
 
-def test_the_handshake_refuses_a_node_with_the_messages_of_0_4_0(tmp_path: Path) -> None:
+def test_the_handshake_refuses_a_node_with_the_messages_of_0_5_0(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", shards=1, restart_s=None) as cluster:
         cluster.stop(3)
-        cluster.wrapper = (sys.executable, "-m", "tests.nodes.sql.node", "txstore.protocol.frames:WIRE_VERSION=8")
+        cluster.wrapper = (sys.executable, "-m", "tests.nodes.sql.node", "txstore.protocol.frames:WIRE_VERSION=9")
         cluster.start(3)
         refusal = f"it runs an older version of txstore than {VERSION}"
         eventually(lambda: refusal in (cluster.data_dir(1) / "log").read_text())

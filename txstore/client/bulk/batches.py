@@ -83,6 +83,15 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
         yield LoadBatch(copy_sql, advance_sqls, rows)
 
 
+def resized(batch: LoadBatch, later: Iterator[LoadBatch], row_count: int) -> tuple[LoadBatch, Iterator[LoadBatch]]:
+    """Returns a batch of the first `row_count` rows, or of all if there are fewer, and the batches of the others."""
+    rows = list(batch.rows)
+    while len(rows) < row_count and (following := next(later, None)):
+        rows += following.rows
+    rest = [batch._replace(rows=rows[row_count:])] if len(rows) > row_count else []
+    return batch._replace(rows=rows[:row_count]), chain(rest, later)
+
+
 def _unloaded_column(layout: TableLayout, record: Record, name: str) -> BadRequest:
     """Returns the error for a value that would be dropped, because the COPY lacks its column."""
     message = f"the table {layout.name} has no column {name!r:.80}"

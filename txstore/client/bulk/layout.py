@@ -99,7 +99,7 @@ class TableLayout:
             raise NotFound(f"there is no table {name[:80]!r}")
         self.name = name
         self.described = described
-        self._sql = described[0][0]
+        self.sql_name = described[0][0]
         self.columns = [ColumnLayout(*row[1:-1]) for row in described if row[1] is not None]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(described))
         self.parts: TypeParts = {}
@@ -119,14 +119,16 @@ class TableLayout:
     def copy_from_sql(self, columns: list[ColumnLayout]) -> str:
         """Returns the COPY that loads lines of CSV into these columns."""
         names = f"({', '.join(column.sql for column in columns)})" if columns else ""
-        return f"COPY {self._sql} {names} FROM STDIN (FORMAT csv)"
+        return f"COPY {self.sql_name} {names} FROM STDIN (FORMAT csv)"
 
     def unload_statement(self, format: FileFormat) -> Statement:
         """Returns the statement whose pages a writer of that format takes.
 
         For CSV, it is a COPY. The other formats are none of COPY's, so their writers get the values of its query.
         """
-        query = f"SELECT {', '.join(_output_expression(column, format) for column in self.columns)} FROM {self._sql}"
+        query = (
+            f"SELECT {', '.join(_output_expression(column, format) for column in self.columns)} FROM {self.sql_name}"
+        )
         if format == FileFormat.CSV:
             return Statement(f"COPY ({query}) TO STDOUT (FORMAT csv)", is_copy=True)
         return Statement(query)

@@ -12,7 +12,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.client.bulk.batches import BATCH_ROWS
 from txstore.client.bulk.layout import FORMATS
-from txstore.errors import StoreError
+from txstore.errors import KeyReused, StoreError
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
@@ -40,6 +40,8 @@ class Command(BaseCommand):
         try:
             with sys.stdin.buffer if file == "-" else open(file, "rb") as source:
                 self._load(table, source, key, options)
+        except KeyReused as error:
+            raise CommandError(f"{error}.") from error
         except (StoreError, OSError) as error:
             raise CommandError(f"{error}. {self._advice(key)}") from error
         except KeyboardInterrupt:
