@@ -41,11 +41,15 @@ class AccessChange(NamedTuple):
 def insert_statement(
     changes: Sequence[AccessChange], origin: Origin, at: datetime, rng: Random, host: int = 0
 ) -> Statement:
-    """Returns the statement that logs the changes. Each becomes an `Operation` (txstore/server/models.py)."""
+    """Returns the statement that logs the changes. Each becomes an `Operation` (txstore/server/models.py).
+
+    A long message takes several of them, so that nobody can hide a grant behind many others.
+    """
     common = {"host": host, "at": at, "outcome": TxnOutcome.HAPPENED, **msgspec.structs.asdict(origin)}
     texts = [
-        msgspec.json.encode(common | {"what": what[:MAX_TEXT], "message": message[:MAX_TEXT]}).decode()
+        msgspec.json.encode(common | {"what": what[:MAX_TEXT], "message": message[start : start + MAX_TEXT]}).decode()
         for what, message in changes
+        for start in range(0, len(message) or 1, MAX_TEXT)
     ]
     first = rng.getrandbits(62)
     positions = list(range(first, first + len(texts)))

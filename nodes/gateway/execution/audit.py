@@ -31,7 +31,8 @@ async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
 
     @cache
     def databases() -> dict[str, str]:
-        return {database_def(each).namespace: each.short_name for each in all_databases([*catalog.objects, *entries])}
+        found = all_databases([*catalog.objects, *entries])
+        return {database_def(database).namespace: database.short_name for database in found}
 
     roles = Roles(roles_entry)
     changes = grant_changes(entries, catalog.table_of, roles, lambda namespace: databases().get(namespace, namespace))

@@ -381,6 +381,15 @@ def test_grants_are_logged_however_they_are_made_and_only_if_they_commit(
     ]
 
 
+def test_no_grant_of_a_large_change_is_left_out(superuser, log):
+    columns = [f"c{number:03}_{'x' * 40}" for number in range(100)]
+    superuser.execute(f"CREATE TABLE wide (id int PRIMARY KEY, {', '.join(f'{name} int' for name in columns)})")
+    superuser.execute(f"GRANT ALL ({', '.join(columns)}) ON wide TO PUBLIC")
+    messages = [message for *_, message in log.new()]
+    assert len(messages) > 1
+    assert ["".join(messages).count(name) for name in columns] == [4] * len(columns)
+
+
 LOSSES = {
     "token": "AuthToken.objects.filter(user=user).delete()",
     "password": "user.set_password('another'); user.save()",

@@ -283,6 +283,19 @@ def test_pruning_keeps_the_audit_log_and_the_last_version_of_each_alert(hosts, c
     assert entries(cluster) == [entry for entry in before if entry[3] == "txstore.operation"]
 
 
+def test_an_entry_of_a_release_without_addresses_is_read_and_not_delivered_again(hosts, cluster):
+    hosts.shells[1]("audit.logged('model', 'olga', 'command', lambda: 'done', str)")
+    _, end, _, kind, id, data, written_s = entries(cluster)[-1]
+    old = data.replace('"address":"",', "").replace("model", "older")
+    assert "address" not in old
+    with cluster.client() as client:
+        values = [end + 1, "old token", kind, id + 1, old, written_s]
+        client.execute("INSERT INTO txstore_system_log VALUES (0, $1, $2, $3, $4, $5, $6)", values)
+    hosts.shells[1]("shared_log.sync()")
+    assert hosts.shells[1](f"Operation.objects.get(pk={id + 1}).what") == "older"
+    assert entries(cluster)[-1][1] == end + 1
+
+
 def test_entries_that_cannot_be_read_stop_no_alert(hosts, cluster):
     hosts.shells[1]("audit.logged('readable', 'olga', 'command', lambda: 'done', str)")
     _, end, _, kind, _, data, written_s = entries(cluster)[-1]
