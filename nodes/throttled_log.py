@@ -19,7 +19,7 @@ class ThrottledLog:
         now = time.monotonic()
         if now - self._began_at >= LOG_PERIOD_S:
             if self._suppressed:
-                self._log.warning("%d more connections were closed for such reasons", self._suppressed)
+                self._log.warning("%d more refusals of this kind were not logged", self._suppressed)
             self._began_at = now
             self._logged = 0
             self._suppressed = 0

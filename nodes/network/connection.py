@@ -63,7 +63,8 @@ class ConnectionLimits:
     """The timeouts, in seconds, and the limits that apply to all connections of a transport."""
 
     connect_s: float = 2.0  # to look up a peer's address and connect to it
-    handshake_s: float = 3.0
+    handshake_s: float = 3.0  # of a dialled connection
+    accepted_handshake_s: float = 30.0  # in a crowd, a client may have to wait for the handshakes of all others
     closing_s: float = 2.0  # after a close, the other end has this long to read the remaining data
     retry_min_s: float = 0.05  # the pause before a redial doubles from this
     retry_max_s: float = 1.0  # up to this
@@ -252,7 +253,9 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._set_socket_options(transport.get_extra_info("socket"))
-        self._close_after(self._owner.limits.handshake_s, partial(self.refuse, "the handshake was not done in time"))
+        limits = self._owner.limits
+        handshake_s = limits.handshake_s if self.dialled_node else limits.accepted_handshake_s
+        self._close_after(handshake_s, partial(self.refuse, "the handshake was not done in time"))
         self._owner.on_connected(self)
         if self.dialled_node and not self._is_closed:
             self._decrypt(b"")  # begins the handshake

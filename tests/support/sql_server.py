@@ -22,7 +22,7 @@ from tests.support.web import WebServer
 from txstore.protocol import ids
 
 PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
-_REFUSAL = re.compile(r"WARNING txstore.(pgwire (a connection from|\d+ more connections)|tls )")
+_REFUSAL = re.compile(r"WARNING txstore.(pgwire (a connection from|\d+ more refusals)|tls )")
 _CREATE_USERS = f"""
 from django.contrib.auth.models import Group, User
 for name, groups in {{"reader": ["readers"], "writer": ["writers"], "guessed": ["readers"], "nobody": []}}.items():

@@ -30,8 +30,10 @@ from txstore.protocol.handshake import (
 )
 
 CLUSTER = b"cluster 1"
-FAST_RETRY = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, connect_s=TIMEOUT_S, handshake_s=TIMEOUT_S)
-SHORT_HANDSHAKE = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, handshake_s=0.2)
+FAST_RETRY = ConnectionLimits(
+    retry_min_s=0.01, retry_max_s=0.1, connect_s=TIMEOUT_S, handshake_s=TIMEOUT_S, accepted_handshake_s=TIMEOUT_S
+)
+SHORT_HANDSHAKE = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, handshake_s=0.2, accepted_handshake_s=0.2)
 
 messages: Codec[list[int | bytes]] = Codec(list[int | bytes])
 requests: Codec[str] = Codec(str)

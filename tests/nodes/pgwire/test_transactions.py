@@ -466,7 +466,7 @@ def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_
                 server.cluster.resume(1)
         with server.connect() as other:
             other.execute("SET statement_timeout = '60s'; SELECT pg_advisory_lock(29)")
-        assert all("its lease was not renewed" in line for line in server.log.read_text().splitlines())
+        assert all("its lease was not renewed" in line for line in server.unexpected_log_lines())
         server.log.write_text("")
 
 

@@ -126,7 +126,7 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
     """
     name = parameters.get("user", "")[:200]
     address = normalize_address(channel.address)
-    login = await _login_of(channel, name, time.monotonic())
+    login = await _login_of(users.LOOKUPS, channel, name, time.monotonic())
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
     # An unknown user goes through the whole exchange too, and gets the same error as for a wrong password.
     exchange = scram.ScramServer(name, login and login.verifier, binding)
@@ -139,7 +139,7 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         raise FatalError(str(error)) from None
     if proof is not None and login is not None:
         # A client could otherwise begin with an old password, and wait with its proof until it suits it.
-        present = await _login_of(channel, name, time.monotonic() - FRESH_S)
+        present = await _login_of(users.PROOFS, channel, name, time.monotonic() - FRESH_S)
         is_same = present is not None and (present.account.id, present.stamp) == (login.account.id, login.stamp)
         login = present if is_same else None
     if proof is None or login is None:
@@ -153,8 +153,10 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
     return login
 
 
-async def _login_of(channel: FrontendChannel, name: str, since: float) -> Login | None:
-    return _admin_login(admin_password()) if name == ADMIN_USER else await users.find_login(channel, name, since)
+async def _login_of(queue: users.LoginQueue, channel: FrontendChannel, name: str, since: float) -> Login | None:
+    if name == ADMIN_USER:
+        return _admin_login(admin_password())
+    return await users.find_login(queue, channel, name, since)
 
 
 @cache

@@ -57,26 +57,27 @@ class LoginQueue:
 
 
 # With one queue for both steps, no client of a crowd would get in before all of them were looked up.
-_LOOKUPS = LoginQueue("looks users up")
+LOOKUPS = LoginQueue("looks users up")
 PROOFS = LoginQueue("checks passwords")
 _recent_logins: dict[str, tuple[float, Login | None]] = {}  # by name, with the time at which the lookup began
 
 
-async def find_login(channel: FrontendChannel, name: str, since: float) -> Login | None:
+async def find_login(queue: LoginQueue, channel: FrontendChannel, name: str, since: float) -> Login | None:
     """Works like `look_up`, but shares any lookup that has begun `since` this time of the monotonic clock.
 
     So the thousand connections of an application need only a few lookups.
     """
 
     def look_up_once() -> Login | None:
-        if name not in _recent_logins or _recent_logins[name][0] < since:
+        recent = _recent_logins.get(name)
+        if recent is None or recent[0] < since:
             if len(_recent_logins) >= MAX_RECENT_LOGINS:
                 _recent_logins.clear()
-            _recent_logins[name] = time.monotonic(), look_up(username=name)
-        return _recent_logins[name][1]
+            recent = _recent_logins[name] = time.monotonic(), look_up(username=name)
+        return recent[1]
 
     recent = _recent_logins.get(name)
-    return recent[1] if recent and recent[0] >= since else await _LOOKUPS.run(channel, look_up_once)
+    return recent[1] if recent and recent[0] >= since else await queue.run(channel, look_up_once)
 
 
 async def in_thread[T](thread: ThreadPoolExecutor, function: Callable[[], T]) -> T:

@@ -10,11 +10,13 @@ Its thread counts as busy until it returns.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from nodes.throttled_log import ThrottledLog
 from txstore.client.cancellation import CancelScope
 from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.problems import SAFE_METHODS
@@ -22,6 +24,8 @@ from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
 from txstore.server.web.admission import Caller, FairQueue, QueueFull
 from txstore.server.web.responses import RawResponse, problem
+
+_rejections = ThrottledLog(logging.getLogger("txstore.web"))
 
 Handler = Callable[["HttpJob", dict[str, Any]], RawResponse]
 
@@ -113,6 +117,7 @@ class HttpJob:
         seconds = self.queue.retry_after(self.caller.name)
         has_threads = self.queue.is_served(self.caller.name)
         code = "too_many_requests" if has_threads else "unavailable"
+        _rejections.warn(f"a request is refused: {self.caller.name} {reason}")
         message = f"The caller {reason}. Nothing happened. Try again in {seconds} s."
         return problem(ErrorInfo(code, message, retryable=True), seconds)
 
