@@ -38,6 +38,7 @@ from txstore.protocol.requests import (
     TxnSummary,
 )
 from txstore.protocol.samples import Sample
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import TxnSearch
 
 _log = logging.getLogger("txstore.node")
@@ -145,6 +146,7 @@ class NodeTransactionsRequest(msgspec.Struct, array_like=True, tag=70):
     limit: int
     after: str
     search: TxnSearch | None = None
+    visibility: Visibility = EVERYTHING
 
 
 class NodeTransactionsResponse(msgspec.Struct, array_like=True, tag=71):

@@ -11,6 +11,7 @@ from django.urls import reverse
 from monitoring.advice.base import Advice
 from monitoring.promql import Window
 from monitoring.workload.running import WaitNode
+from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import RequestState, TxnLocks
 
 IDLE_MS = 2_000  # the pauses of a working client are shorter
@@ -22,24 +23,25 @@ WAITS_PER_S = 1
 HOLDER_SLACK_MS = 1_000
 
 
-def idle_blockers(trees: list[list[WaitNode]], may_read: bool) -> list[Advice]:
+def idle_blockers(trees: list[list[WaitNode]], visibility: Visibility) -> list[Advice]:
     """Advises on each transaction that others wait for while its client sends nothing."""
-    return [_idle_blocker(tree, may_read) for tree in trees if len(tree) > 1 and _is_left_idle(tree[0])]
+    return [_idle_blocker(tree, visibility) for tree in trees if len(tree) > 1 and _is_left_idle(tree[0])]
 
 
 def _is_left_idle(work: WaitNode) -> bool:
     return work.state == RequestState.IDLE and work.idle_ms >= IDLE_MS
 
 
-def _idle_blocker(tree: list[WaitNode], may_read: bool) -> Advice:
+def _idle_blocker(tree: list[WaitNode], visibility: Visibility) -> Advice:
     root = tree[0]
     others = "another one" if root.blocks == 1 else f"{root.blocks} others"
     evidence = f"A transaction of {root.user} on {root.node} has been idle for {root.idle_ms // 1_000} s."
-    if may_read:
-        # The tree is in depth-first order, so its second vertex waits for the root itself.
-        evidence += f" It holds a lock on {tree[1].waits[0].wanted}."
-        if root.statements:
-            evidence += f" Its last statement was: {root.statements[-1]}"
+    # The tree is in depth-first order, so its second vertex waits for the root itself.
+    wait = tree[1].waits[0]
+    if visibility.shows_namespaces(wait.namespaces):
+        evidence += f" It holds a lock on {wait.wanted}."
+    if root.statements and visibility.shows_namespaces(root.namespaces):
+        evidence += f" Its last statement was: {root.statements[-1]}"
     return Advice(
         cause=f"An idle transaction blocks {others}",
         evidence=evidence,
@@ -49,7 +51,7 @@ def _idle_blocker(tree: list[WaitNode], may_read: bool) -> Advice:
     )
 
 
-def hot_rows(trees: list[list[WaitNode]], recent: Window, may_read: bool) -> list[Advice]:
+def hot_rows(trees: list[list[WaitNode]], recent: Window, visibility: Visibility) -> list[Advice]:
     """Advises on each row that transactions queue for, if the `recent` metrics show lasting contention.
 
     How often a row is used does not matter, because a popular row that nobody waits for slows nothing down.
@@ -66,7 +68,7 @@ def hot_rows(trees: list[list[WaitNode]], recent: Window, may_read: bool) -> lis
                     queues[waiter.waits[0].wanted].append(waiter.waits[0])
     # The metrics do not name rows. A queue explains them only if it has a good part of the usual waiters.
     least = max(QUEUE_LENGTH, average_waiters / 4)
-    return [_hot_row(queue, waits_per_s, recent, may_read) for queue in queues.values() if len(queue) >= least]
+    return [_hot_row(queue, waits_per_s, recent, visibility) for queue in queues.values() if len(queue) >= least]
 
 
 def _holds_for_long(root: WaitNode, waiters: list[WaitNode]) -> bool:
@@ -77,8 +79,8 @@ def _holds_for_long(root: WaitNode, waiters: list[WaitNode]) -> bool:
     return _is_left_idle(root) or (root.age_ms or 0) > 2 * longest_wait_ms + HOLDER_SLACK_MS
 
 
-def _hot_row(queue: list[TxnLocks], waits_per_s: float, recent: Window, may_read: bool) -> Advice:
-    row = queue[0].wanted if may_read else "one row"
+def _hot_row(queue: list[TxnLocks], waits_per_s: float, recent: Window, visibility: Visibility) -> Advice:
+    row = queue[0].wanted if visibility.shows_namespaces(queue[0].namespaces) else "one row"
     longest_ms = max(wait.waited_ms for wait in queue)
     return Advice(
         cause=f"A row of {queue[0].row_table} is hot",

@@ -13,6 +13,7 @@ from monitoring.workload import running
 from monitoring.workload.statements import Selection
 from monitoring.workload.usage import Interval
 from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.protocol.visibility import EVERYTHING, Visibility
 
 RECENT_S = 15
 RECENT_STATEMENTS = timedelta(minutes=5)
@@ -20,20 +21,20 @@ MAX_PER_RULE = 3
 LOOK_UP_S = 1
 
 
-def current_advice(may_read: bool) -> list[Advice]:
+def current_advice(visibility: Visibility) -> list[Advice]:
     """Returns the advice for this moment, the most urgent first."""
     now = timezone.now()
     recent = Selection(Interval.covering(now - RECENT_STATEMENTS, now))
-    return [*_advice_on_locks(may_read), *advice_on_statements(recent, may_read)]
+    return [*_advice_on_locks(visibility), *advice_on_statements(recent, visibility)]
 
 
-def advice_on_statements(selection: Selection, may_read: bool) -> list[Advice]:
+def advice_on_statements(selection: Selection, visibility: Visibility) -> list[Advice]:
     """Returns the advice on the selected statements. That on indexes is missing if no node answers."""
     try:
-        indexes = list(islice(statements.missing_indexes(selection, cache(_table_version), may_read), MAX_PER_RULE))
+        indexes = list(islice(statements.missing_indexes(selection, cache(_table_version), visibility), MAX_PER_RULE))
     except StoreError:
         indexes = []
-    return [*indexes, *islice(statements.loops(selection, may_read), MAX_PER_RULE)]
+    return [*indexes, *islice(statements.loops(selection, visibility), MAX_PER_RULE)]
 
 
 def _table_version(database: str, table: str) -> int | None:
@@ -43,16 +44,16 @@ def _table_version(database: str, table: str) -> int | None:
         return None
 
 
-def _advice_on_locks(may_read: bool) -> list[Advice]:
+def _advice_on_locks(visibility: Visibility) -> list[Advice]:
     """Returns the advice on the waits of this moment. There is none if no node answers."""
     samples = collect.node_samples()
     # The dashboard has these samples anyway. So while nobody waits, advice costs the nodes no request.
     if not any(sample.value for sample in samples if sample.name == "txstore_lock_waiters"):
         return []
     try:
-        trees, _ = running.wait_trees()
+        trees, _ = running.wait_trees(EVERYTHING)
     except StoreError:
         return []
-    idle_blockers = locks.idle_blockers(trees, may_read)
-    hot_rows = locks.hot_rows(trees, scrapes.window(RECENT_S, samples), may_read)
+    idle_blockers = locks.idle_blockers(trees, visibility)
+    hot_rows = locks.hot_rows(trees, scrapes.window(RECENT_S, samples), visibility)
     return [*idle_blockers[:MAX_PER_RULE], *hot_rows[:MAX_PER_RULE]]

@@ -16,6 +16,7 @@ from monitoring.advice.base import Advice
 from monitoring.models import LoopUsage, ScanUsage
 from monitoring.workload.statements import Figures, Selection, statement_id
 from monitoring.workload.usage import UsageModel
+from txstore.protocol.visibility import Visibility
 
 MIN_SCANS = 5  # fewer are a one-off, for which an index is not worth its cost in every write
 READS_PER_ROW = 20  # if a statement returns more of what it reads, a scan is about as fast as an index
@@ -43,7 +44,7 @@ _READ_REMEDY = (
 )
 
 
-def missing_indexes(selection: Selection, version_of: TableVersion, may_read: bool) -> Iterator[Advice]:
+def missing_indexes(selection: Selection, version_of: TableVersion, visibility: Visibility) -> Iterator[Advice]:
     """Advises on each index that would spare a frequent statement most of the rows that it reads."""
     sums = {name: Sum(name) for name in ("calls", "rows", "rows_read")}
     scans = _suspects(ScanUsage, selection).annotate(**sums)
@@ -59,7 +60,7 @@ def missing_indexes(selection: Selection, version_of: TableVersion, may_read: bo
         # A table that has changed may have got the index. If not, its statement soon has scans of the new version.
         if index not in advised and version_of(scan["database"], scan["table"]) == scan["version"]:
             advised.add(index)
-            yield _missing_index(scan, may_read)
+            yield _missing_index(scan, visibility.shows(scan["database"]))
 
 
 def _extends(longer: Figures, scan: Figures) -> bool:
@@ -77,7 +78,7 @@ def _missing_index(scan: Figures, may_read: bool) -> Advice:
         f"A statement has read {scan['rows_read'] // calls:,} rows to find {returned}, on average over {calls:,} calls."
     )
     if not may_read:
-        return Advice(cause, evidence, "A user who may read the store sees the index here.", _list_link())
+        return Advice(cause, evidence, "A user who may read this database sees the index here.", _list_link())
     return Advice(
         cause=f"{cause} on ({', '.join(scan['columns'])})",
         evidence=evidence,
@@ -89,7 +90,7 @@ def _missing_index(scan: Figures, may_read: bool) -> Advice:
     )
 
 
-def loops(selection: Selection, may_read: bool) -> Iterator[Advice]:
+def loops(selection: Selection, visibility: Visibility) -> Iterator[Advice]:
     """Advises on each statement that an application keeps sending once for each item."""
     sums = {name: Sum(name) for name in ("loops", "calls", "total_s")}
     repeated = _suspects(LoopUsage, selection).annotate(**sums).filter(loops__gte=MIN_LOOPS)
@@ -97,7 +98,7 @@ def loops(selection: Selection, may_read: bool) -> Iterator[Advice]:
         stored = Selection(selection.interval, database=loop["database"], text=loop["text"]).rows()
         all_calls = stored.aggregate(total=Sum("calls"))["total"]
         if all_calls and loop["calls"] >= MIN_LOOP_SHARE * all_calls:
-            yield _loop(loop, may_read)
+            yield _loop(loop, visibility.shows(loop["database"]))
 
 
 def _loop(loop: Figures, may_read: bool) -> Advice:

@@ -27,7 +27,7 @@ from monitoring.history import series, store
 from monitoring.pages import charts
 from monitoring.pages.redaction import redact
 from monitoring.pages.transactions import detail_context, list_context
-from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.errors import BadRequest, Forbidden, NotFound, StoreError
 from txstore.protocol.ids import node_name
 from txstore.protocol.requests import FILTERS, TxnFilter
 from txstore.protocol.workload import TxnSearch
@@ -119,12 +119,14 @@ def verdict(health: HealthVerdict) -> dict[str, Any]:
     return since(health.since) | {"state": health.state, "kind": CSS_CLASSES[health.state], "reasons": reasons}
 
 
-def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
+def transactions(query: Mapping[str, str], reader: int | None) -> dict[str, Any]:
     """Returns one page of the list of transactions, for the parameters of a URL.
 
-    An unknown filter shows the newest, and an invalid cursor gives an error. Only a user who `may_read` sees the
-    statements, and can search.
+    An unknown filter shows the newest, and an invalid cursor gives an error. `reader` is the id of a user who may
+    read the store, and so sees and searches the transactions of the databases that it may connect to. Without one, the
+    list has all transactions, but no contents.
     """
+    may_read = reader is not None
     filter_name = query.get("filter", TxnFilter.NEWEST)
     filter_name = filter_name if filter_name in FILTERS else TxnFilter.NEWEST
     after = query.get("after", "")
@@ -133,7 +135,8 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
     frame = {"filter": filter_name, "is_first": not after, "query": urlencode({"filter": filter_name, **terms})}
     frame |= {"terms": terms, "search": urlencode(terms)}
     try:
-        page = collect.cluster().transactions(filter_name, PAGE_SIZE, after, search=TxnSearch(**terms))
+        cluster = collect.cluster().on_behalf_of(reader or 0)
+        page = cluster.transactions(filter_name, PAGE_SIZE, after, search=TxnSearch(**terms))
     except BadRequest as error:
         return frame | {"error": str(error), "is_refused": True, "rows": []}
     except StoreError as error:
@@ -141,13 +144,15 @@ def transactions(query: Mapping[str, str], may_read: bool) -> dict[str, Any]:
     return frame | list_context(page if may_read else redact(page), filter_name, time.time_ns() // 1_000)
 
 
-def transaction(id: str) -> dict[str, Any]:
-    """Returns the page of one transaction. It redacts nothing, so the caller must check the permission to read.
+def transaction(id: str, reader: int) -> dict[str, Any]:
+    """Returns the page of one transaction for a user who may read the store, or `refused` if it lacks CONNECT.
 
     `found` is False if the id is malformed or from another cluster. It stays True if the cluster does not answer.
     """
     try:
-        trace = collect.cluster().trace(id)
+        trace = collect.cluster().on_behalf_of(reader).trace(id)
+    except Forbidden:
+        return {"refused": True}
     except (NotFound, BadRequest) as error:
         return {"found": False, "id": id[:80], "error": str(error)}
     except StoreError as error:

@@ -18,8 +18,10 @@ from monitoring.invariants import checking, expectation
 from monitoring.invariants.snapshots import QUERY_ERRORS, SnapshotReader
 from monitoring.models import Invariant, Violation
 from monitoring.pages.guarded_admin import GuardedAdmin
+from monitoring.viewers import visibility_of
 from txstore.errors import StoreError
 from txstore.protocol import ids
+from txstore.protocol.namespaces import DEFAULT_DATABASE
 
 MAX_INVARIANTS = 100
 VIOLATIONS_SHOWN = 5
@@ -81,7 +83,7 @@ class InvariantAdmin(GuardedAdmin):
     has_add_permission = has_delete_permission = has_change_permission
 
     def get_queryset(self, request: HttpRequest) -> Any:
-        return checking.invariants()
+        return checking.invariants() if _may_connect(request) else checking.invariants().none()
 
     def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
         return ("-enabled", "-is_broken", "name")
@@ -108,7 +110,7 @@ class InvariantAdmin(GuardedAdmin):
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         current = Violation.objects.filter(ended_at=None, invariant__enabled=True).select_related("invariant")
-        shown = [_violation_context(violation) for violation in current[:VIOLATIONS_SHOWN]]
+        shown = [_violation_context(violation) for violation in current[:VIOLATIONS_SHOWN] if _may_connect(request)]
         return super().changelist_view(request, {**(extra_context or {}), "violations": shown})
 
     def render_change_form(
@@ -117,6 +119,11 @@ class InvariantAdmin(GuardedAdmin):
         if invariant := options.get("obj"):
             context["violations"] = [_violation_context(violation) for violation in invariant.violations.all()]
         return super().render_change_form(request, context, *args, **options)
+
+
+def _may_connect(request: HttpRequest) -> bool:
+    """Returns whether the user may connect to the database in which the queries run."""
+    return visibility_of(request.user).shows(DEFAULT_DATABASE)
 
 
 def _violation_context(violation: Violation) -> dict[str, Any]:

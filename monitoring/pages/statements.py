@@ -1,6 +1,7 @@
 """The list of statements, and the page of one.
 
-*Invariant*: only a user who may read the store sees texts and names, or can search and filter by them.
+*Invariant*: only a user who may read the store sees texts and names, or can search and filter by them. Such a
+user sees only the statements of the databases that it may connect to.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ from monitoring.advice.rules import advice_on_statements
 from monitoring.pages.charts import format_duration
 from monitoring.pages.views import may_read, render_page, staff_page
 from monitoring.pages.workload import PeriodForm, period_context
+from monitoring.viewers import visibility_of
 from monitoring.workload import statements
 from monitoring.workload.statements import Figures, Selection
+from txstore.protocol.visibility import EVERYTHING
 
 PAGE_SIZE = 25
 ORDERS = {
@@ -56,7 +59,8 @@ def statements_page(request: HttpRequest) -> HttpResponse:
     period = period_context(request, FilterForm if is_reader else RankingForm)
     form = period["form"]
     chosen = form.cleaned_data
-    everything = Selection(period["interval"], with_own=chosen.get("own", False))
+    visibility = visibility_of(request.user) if is_reader else EVERYTHING  # the others get only figures
+    everything = Selection(period["interval"], with_own=chosen.get("own", False), visibility=visibility)
     if is_reader:
         for name in ("database", "application"):
             names = sorted({*everything.names(name), chosen.get(name, "")} - {""})
@@ -94,7 +98,10 @@ def statement_page(request: HttpRequest, id: str) -> HttpResponse:
         return render_page(request, "monitoring/statement", "Statement", {"is_refused": True}, 403)
     period = period_context(request, StatementForm)
     application = period["form"].cleaned_data.get("application") or None
-    selection = Selection(period["interval"], application=application, with_own=True).of_statement(id)
+    visibility = visibility_of(request.user)
+    selection = Selection(
+        period["interval"], application=application, with_own=True, visibility=visibility
+    ).of_statement(id)
     # The worker may drop a statement's rows from a full bucket at any time.
     totals = [] if selection is None else statements.totals(selection)
     if selection is None or not totals:
@@ -105,7 +112,7 @@ def statement_page(request: HttpRequest, id: str) -> HttpResponse:
     content = {
         "statement": totals[0],
         "application": application,
-        "advice": advice_on_statements(selection, may_read=True),
+        "advice": advice_on_statements(selection, visibility),
         "reads_per_row": round(totals[0]["rows_read"] / totals[0]["rows"]) if totals[0]["rows"] else None,
         "mostly_waits": totals[0]["lock_wait_s"] > totals[0]["total_s"] / 2,
         "senders": sorted(senders, key=lambda sender: -sender["total_s"])[:PAGE_SIZE],

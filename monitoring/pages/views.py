@@ -24,9 +24,9 @@ from monitoring import collect
 from monitoring.advice.rules import current_advice
 from monitoring.health.availability import availability
 from monitoring.pages import dashboard
+from monitoring.viewers import READ, visibility_of
 
 View = Callable[..., HttpResponse]
-READ = "txstore.read"  # defined in txstore/server/models.py, which this app must not import
 
 
 def staff_page(view: Callable[..., HttpResponse]) -> View:
@@ -49,6 +49,11 @@ def staff_fragment(view: Callable[..., HttpResponse]) -> View:
 def may_read(request: HttpRequest) -> bool:
     """Returns whether the user may see table contents, which statements and causes can contain."""
     return bool(request.user.has_perm(READ))
+
+
+def _reader(request: HttpRequest) -> int | None:
+    """Returns the id of the user, or None unless it may read the store."""
+    return request.user.pk if may_read(request) else None
 
 
 def render_page(
@@ -81,7 +86,7 @@ def _cluster_context(request: HttpRequest) -> dict[str, Any]:
     return {
         "cluster": dashboard.cluster(),
         "latency": dashboard.latency(int(time.time())),
-        "advice": current_advice(may_read(request)),
+        "advice": current_advice(visibility_of(request.user)),
     }
 
 
@@ -91,20 +96,21 @@ def transactions(request: HttpRequest) -> HttpResponse:
     txn_id = request.GET.get("id", "").replace("/", "").strip()
     if txn_id:
         return redirect("monitoring:transaction", id=txn_id)
-    txns = dashboard.transactions(request.GET, may_read(request))
+    txns = dashboard.transactions(request.GET, _reader(request))
     return render_page(request, "monitoring/transactions", "Transactions", {"txns": txns})
 
 
 @staff_fragment
 def transactions_live(request: HttpRequest) -> HttpResponse:
-    txns = dashboard.transactions(request.GET, may_read(request))
+    txns = dashboard.transactions(request.GET, _reader(request))
     return render(request, "monitoring/_transactions.html", {"txns": txns})
 
 
 @staff_page
 def transaction(request: HttpRequest, id: str) -> HttpResponse:
-    """Shows the trace of one transaction, which needs the read permission."""
-    if not may_read(request):
-        return render_page(request, "monitoring/transaction", "Transaction", {"txn": {"refused": True}}, 403)
-    txn = dashboard.transaction(id)
+    """Shows the trace of one transaction, which needs the read permission and CONNECT on its database."""
+    reader = _reader(request)
+    txn = {"refused": True} if reader is None else dashboard.transaction(id, reader)
+    if "refused" in txn:
+        return render_page(request, "monitoring/transaction", "Transaction", {"txn": txn}, 403)
     return render_page(request, "monitoring/transaction", "Transaction", {"txn": txn}, 200 if txn["found"] else 404)

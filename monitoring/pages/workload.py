@@ -10,6 +10,7 @@ from django.shortcuts import render
 from django.utils import timezone
 
 from monitoring.pages.views import render_page, staff_fragment, staff_page
+from monitoring.viewers import visibility_of
 from monitoring.workload import running, usage
 from txstore.errors import StoreError
 
@@ -35,17 +36,17 @@ class PeriodForm(forms.Form):
 @staff_page
 def running_page(request: HttpRequest) -> HttpResponse:
     """Shows the requests and transactions that run now, and who waits for whom."""
-    return render_page(request, "monitoring/running", "Running now", _running())
+    return render_page(request, "monitoring/running", "Running now", _running(request))
 
 
 @staff_fragment
 def running_live(request: HttpRequest) -> HttpResponse:
-    return render(request, "monitoring/_running.html", _running())
+    return render(request, "monitoring/_running.html", _running(request))
 
 
-def _running() -> dict[str, Any]:
+def _running(request: HttpRequest) -> dict[str, Any]:
     try:
-        trees, response = running.wait_trees()
+        trees, response = running.wait_trees(visibility_of(request.user))
     except StoreError as error:
         return {"error": str(error)}
     # A tree of one is work that neither waits nor blocks.

@@ -9,6 +9,7 @@ from django.contrib.auth import get_user_model
 from monitoring import collect
 from monitoring.collect import CachedCall
 from txstore.protocol import ids
+from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import TxnLocks, Workload, owner_of
 
 FRESH_S = 0.5  # all viewers share one request to the nodes
@@ -40,6 +41,7 @@ class WaitNode:
     rows_written: int = 0
     plans: list[str] = field(default_factory=list)
     idle_ms: int = 0
+    namespaces: tuple[str, ...] = ()  # of its `statements`
 
     @property
     def planned(self) -> list[tuple[str, str]]:
@@ -52,12 +54,12 @@ class WaitNode:
         return sorted((locks for locks in self.locks if locks.blocker), key=lambda locks: -locks.waited_ms)
 
 
-def wait_trees() -> tuple[list[list[WaitNode]], Workload]:
+def wait_trees(visibility: Visibility) -> tuple[list[list[WaitNode]], Workload]:
     """Returns the trees of what runs now, with the users' names, and the nodes' answer that they come from.
 
-    Raises a StoreError if no node answers.
+    They have the statements and keys of the databases that `visibility` shows. Raises a StoreError if no node answers.
     """
-    response = _running.get(FRESH_S)
+    response = visibility.limit(_running.get(FRESH_S))
     forest = trees(response)
     owners = {work.id: owner_of(work.id) for tree in forest for work in tree}
     names = dict(get_user_model().objects.filter(pk__in=set(owners.values())).values_list("pk", "username"))
@@ -108,7 +110,15 @@ def _wait_nodes(response: Workload) -> dict[str, WaitNode]:
     for request in response.running:  # several nodes may list one snapshot
         node = ids.node_name(request.node)
         work = by_id.setdefault(
-            request.id, WaitNode(request.id, node, request.state, statements=request.statements, plans=request.plans)
+            request.id,
+            WaitNode(
+                request.id,
+                node,
+                request.state,
+                statements=request.statements,
+                plans=request.plans,
+                namespaces=request.namespaces,
+            ),
         )
         work.age_ms = max(work.age_ms or 0, request.age_ms)
         work.idle_ms = request.idle_ms

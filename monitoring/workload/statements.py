@@ -15,6 +15,7 @@ from django.db.models import Max, QuerySet, Sum
 
 from monitoring.models import StatementUsage
 from monitoring.workload.usage import Interval, merged_latencies
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import SlowCall, percentile
 
 Figures = dict[str, Any]
@@ -28,19 +29,24 @@ EXAMPLES = 10
 
 @dataclass(frozen=True)
 class Selection:
-    """Chooses stored rows. A field that is None matches all. txstore's own statements count only `with_own`."""
+    """Chooses stored rows. A field that is None matches all. txstore's own statements count only `with_own`, and
+    those of a database only if `visibility` shows it.
+    """
 
     interval: Interval
     database: str | None = None
     application: str | None = None
     text: str | None = None
     with_own: bool = False
+    visibility: Visibility = EVERYTHING
 
     def rows(self) -> QuerySet[StatementUsage]:
         since, until, span_s = self.interval
         wanted = {"database": self.database, "application": self.application, "text": self.text}
         rows = StatementUsage.objects.filter(span_s=span_s, at__gte=since, at__lt=until)
         rows = rows.filter(**{name: value for name, value in wanted.items() if value is not None})
+        if self.visibility.databases is not None:
+            rows = rows.filter(database__in=self.visibility.databases)
         return rows if self.with_own else rows.filter(is_own=False)
 
     def names(self, column: str) -> list[str]:

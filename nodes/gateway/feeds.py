@@ -35,6 +35,7 @@ from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Una
 from txstore.protocol import notifications
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
 from txstore.protocol.messages import ChangesRequest, VersionsRequest
+from txstore.protocol.requests import Statement
 from txstore.protocol.versions import CATALOG_SHARD, VersionsPage
 from txstore.protocol.workload import SYSTEM_PREFIX
 
@@ -102,7 +103,7 @@ class FeedServer:
         if scan.after:  # an incremental backup needs the history since that timestamp
             gateway.snapshots.hold(scan.after)
         else:
-            gateway.snapshots.on_read(request.user, ts, "-- a full backup", answer.scanned, len(page))
+            gateway.snapshots.on_read(request.user, ts, Statement("-- a full backup"), answer.scanned, len(page))
         return msgspec.Raw(page)
 
     async def _page(self, request: ChangesRequest) -> Any:

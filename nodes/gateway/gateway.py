@@ -95,7 +95,7 @@ class Gateway(Services):
         self.statements = StatementProcessor(host, catalog, self.rpc, self.reads, attempts, self._deadlines)
         self.statistics = self.statements.statistics
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
-        self.snapshots = SnapshotRegistry(host)
+        self.snapshots = SnapshotRegistry(host, catalog)
         self.footprints = {}
         self.large_writes = deque(maxlen=MAX_IN_FLIGHT_PER_USER)
         self.spool = Spool(host, self.rpc, self.statements)

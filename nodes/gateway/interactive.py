@@ -266,7 +266,7 @@ class InteractiveTxn:
     def note_query(self, sql: str, query: BoundStatement, begun_us: int) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
         self.last = [sql[:STATEMENT_CHARACTERS]]
-        self.record.add_statement(self.last[0])
+        self.record.add_statement(self.last[0], query.database)
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
 
@@ -298,7 +298,7 @@ class InteractiveTxn:
         self.last = [step.sql[:STATEMENT_CHARACTERS]]
         self._waiting = [callback]
         self._context = context
-        self.record.add_statement(self.last[0])
+        self.record.add_statement(self.last[0], context.database)
         self._on_planned([step.bound])
         begun_us = self._host.env.clock_us()
         self.record.waterfall.begin(TimingKind.STATEMENT, step.bound.text, begun_us)

@@ -399,7 +399,7 @@ class OneShotRequest:
             self._host.counts.add(Tally.READ)
         if self._as_of is not None:
             rows = sum([bound.row_count for bound in self.bounds])
-            gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0].sql, rows, snapshot.bytes_read)
+            gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0], rows, snapshot.bytes_read)
         if self._as_of:
             ts = self._as_of.ts
         else:  # the snapshot has no timestamp if no shard was read
@@ -754,9 +754,7 @@ class OneShotRequest:
         except StoreError:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
         if load_ts := self.request.load_ts:
-            self._gateway.snapshots.on_batch(
-                self.user, load_ts, self.request.statements[0].sql, self.bounds[0].row_count
-            )
+            self._gateway.snapshots.on_batch(self.user, load_ts, self.request.statements[0], self.bounds[0].row_count)
         return reply
 
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:

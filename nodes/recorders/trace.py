@@ -29,7 +29,9 @@ from nodes.recorders.waterfall import Waterfall
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment
 from txstore.protocol import ids
+from txstore.protocol.namespaces import DEFAULT_DATABASE
 from txstore.protocol.requests import Statement, StatementText, TraceStep, TxnFilter, TxnState, TxnSummary
+from txstore.protocol.visibility import EVERYTHING, Visibility
 
 LOCKS_KEPT = 100  # of one attempt
 ROUTINE_KEPT = 20  # attempts of the store's own periodic work, such as canaries and leases
@@ -73,20 +75,23 @@ TYPES: dict[type, str] = {
 
 Event = tuple[int, TraceEvent, bytes, str, Any]  # at_us, step, txn, group, detail
 Rank = tuple[int, bytes]  # an attempt's position in a list: (sort value, id)
+NamespaceFor = Callable[[str], str]
 
 
 class AttemptRecord:
     """Records one attempt of this node's gateway. `TxnSummary` describes most of the fields.
 
     `steps` are the gateway's own, and `remote_steps` are those that the fan-out has copied from the groups.
+    `namespace_for` returns the namespace of a database by its name.
     """
 
     __slots__ = (
         "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "omitted", "retried_as",
         "locks", "plans", "search_text", "shards", "state", "statements", "steps", "txn", "comment", "waterfall",
+        "databases", "_namespace_for",
     )  # fmt: skip
 
-    def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int) -> None:
+    def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int, namespace_for: NamespaceFor) -> None:
         self.txn = txn
         self.attempt = attempt
         self.shards = shards
@@ -103,6 +108,14 @@ class AttemptRecord:
         self.steps: list[Event] = []
         self.remote_steps: list[TraceStep] = []
         self.locks: list[int] = []  # hashes of (table, key), so that a search finds keys although no value is kept
+        # This maps the databases of its statements to the namespaces that they had, which outlast a rename.
+        self.databases: dict[str, str] = {}
+        self._namespace_for = namespace_for
+
+    @property
+    def namespaces(self) -> tuple[str, ...]:
+        """Returns the namespaces of its databases. Without any, it counts for the default database."""
+        return tuple(self.databases.values()) or ("",)
 
     def add_locks(self, parts: dict[str, list[Fragment]]) -> None:
         """Records the first locks that the attempt has planned. `parts` has its fragments by shard."""
@@ -127,13 +140,18 @@ class AttemptRecord:
             params = statement.params
             values = params.values() if isinstance(params, dict) else params
             text = without_password(statement.sql[:STATEMENT_CHARACTERS])
-            self.add_statement(text, tuple(map(type, islice(values, PARAMS_KEPT))))
+            database = statement.context.database
+            # The store adds statements on its own tables to the transactions of any database.
+            is_added = statement.is_internal and database == DEFAULT_DATABASE
+            self.add_statement(text, None if is_added else database, tuple(map(type, islice(values, PARAMS_KEPT))))
             texts.append(text)
         return texts
 
-    def add_statement(self, text: str, types: tuple[type, ...] = ()) -> None:
+    def add_statement(self, text: str, database: str | None, types: tuple[type, ...] = ()) -> None:
         """Records one text that has no password. Beyond STATEMENTS_KEPT, it only counts it in `omitted`."""
         self.search_text = ""
+        if database is not None and database not in self.databases:
+            self.databases[database] = "" if database == DEFAULT_DATABASE else self._namespace_for(database)
         if len(self.statements) < STATEMENTS_KEPT:
             self.statements.append((text, types))
         else:
@@ -164,14 +182,17 @@ class AttemptRecord:
         return TxnSummary(
             ids.to_text(self.txn), ids.node_of(self.txn), self.state, self.begun_us, self.ended_us, self.attempt,
             self.shards, statements, self.omitted, self.commit_ts, self.code, self.cause,
-            ids.to_text(self.retried_as) if self.retried_as else "",
+            ids.to_text(self.retried_as) if self.retried_as else "", namespaces=self.namespaces,
         )  # fmt: skip
 
 
 class TraceRecorder:
-    """Holds one node's records since its start. `clock_us` is the node's wall clock in microseconds."""
+    """Holds one node's records since its start. `clock_us` is the node's wall clock in microseconds, and
+    `namespace_for` is as in `AttemptRecord`.
+    """
 
-    def __init__(self, node: int, clock_us: Callable[[], int]) -> None:
+    def __init__(self, node: int, clock_us: Callable[[], int], namespace_for: NamespaceFor) -> None:
+        self._namespace_for = namespace_for
         self.node = node
         self._clock_us = clock_us
         self._started_us = clock_us()
@@ -222,7 +243,7 @@ class TraceRecorder:
         newest = self._routine if is_routine else self._newest
         if len(newest) >= (ROUTINE_KEPT if is_routine else NEWEST_KEPT):
             self._retire(newest.popleft())
-        record = self._records[txn] = AttemptRecord(txn, attempt, shards, self._clock_us())
+        record = self._records[txn] = AttemptRecord(txn, attempt, shards, self._clock_us(), self._namespace_for)
         newest.append(record)
         record.add_statements(statements)
         record.steps.append((record.begun_us, TraceEvent.BEGUN, txn, "", (attempt, ids.commit_group_of(txn))))
@@ -286,11 +307,17 @@ class TraceRecorder:
         return max(events, records)
 
     def transactions(
-        self, category: str, limit: int, after: Rank, matches: Callable[[AttemptRecord], bool] | None = None
+        self,
+        category: str,
+        limit: int,
+        after: Rank,
+        matches: Callable[[AttemptRecord], bool] | None = None,
+        visibility: Visibility = EVERYTHING,
     ) -> list[TxnSummary]:
         """Returns up to `limit` of the newest, slow or aborted attempts whose rank is below `after`, highest first.
 
         With `matches`, it returns only those that pass this test. A search of the newest also looks at the other lists.
+        It leaves out the attempts that `visibility` does not show.
         """
         candidates: Iterable[AttemptRecord] = self._newest
         if category == TxnFilter.SLOW:
@@ -301,6 +328,7 @@ class TraceRecorder:
             candidates = dict.fromkeys(
                 [*self._records.values(), *self._decision_inserts, *self._aborted, *self._slow.records()]
             )
+        candidates = [record for record in candidates if visibility.shows_namespaces(record.namespaces)]
         ranked = ((record.rank(category), record) for record in candidates if matches is None or matches(record))
         page = heapq.nlargest(limit, (pair for pair in ranked if pair[0] < after), key=itemgetter(0))
         return [record.summary() for _, record in page]  # converting is costly, so it comes last

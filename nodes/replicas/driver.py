@@ -756,7 +756,7 @@ class Driver:
         self._timing = timing or timing_for(self.constants.election_timeout_ms)
         self.quiescence = Quiescence(self, self._timing)
         self.timestamps = TimestampBatcher(node, boot)
-        self.trace = TraceRecorder(node, env.clock_us)
+        self.trace = TraceRecorder(node, env.clock_us, lambda database: self.catalog.namespace_for(database))
         self.counts: RequestCounters = RequestCounters()
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)

@@ -22,6 +22,7 @@ from txstore.protocol import ids
 from txstore.protocol.messages import CommitsRequest, TransactionSearchRequest, WorkloadRequest, WorkloadResponse
 from txstore.protocol.requests import CommitsPage, Trace, TxnFilter, TxnStatus, TxnSummaryPage
 from txstore.protocol.samples import Sample
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import TxnSearch, Workload
 
 PageCallback = Callable[[TxnSummaryPage | StoreError], None]
@@ -151,12 +152,14 @@ class FanOut:
             lambda responses: callback(status.joining_node((response.status for response in responses.values()), node)),
         )
 
-    def search(self, request: TransactionSearchRequest, callback: PageCallback) -> None:
+    def search(
+        self, request: TransactionSearchRequest, callback: PageCallback, visibility: Visibility = EVERYTHING
+    ) -> None:
         """Reports a page of matches. An unknown table may be new, so this node first updates its catalog."""
 
         def run_search(error: StoreError | None) -> None:
             if error is None:
-                self.transactions(request.filter, request.limit, request.after, callback, request.search)
+                self.transactions(request.filter, request.limit, request.after, callback, request.search, visibility)
             else:
                 callback(error)
 
@@ -168,7 +171,13 @@ class FanOut:
             run_search(None)
 
     def transactions(
-        self, category: str, limit: int, after: str, callback: PageCallback, search: TxnSearch | None = None
+        self,
+        category: str,
+        limit: int,
+        after: str,
+        callback: PageCallback,
+        search: TxnSearch | None = None,
+        visibility: Visibility = EVERYTHING,
     ) -> None:
         """Reports a page merged from all nodes, or BadRequest for an invalid filter, limit or cursor."""
         driver = self._driver()
@@ -189,8 +198,8 @@ class FanOut:
                 callback(page)
 
         self._broadcast(
-            lambda request_id: messages.NodeTransactionsRequest(request_id, category, limit, after, search),
-            _transactions(driver, messages.NodeTransactionsRequest(0, category, limit, after, search)),
+            lambda request_id: messages.NodeTransactionsRequest(request_id, category, limit, after, search, visibility),
+            _transactions(driver, messages.NodeTransactionsRequest(0, category, limit, after, search, visibility)),
             lambda responses: on_gathered(transactions.merged(responses, self._nodes(), category, limit, after)),
         )
 
@@ -381,7 +390,9 @@ class FanOut:
 
 
 def _transactions(driver: Driver, request: messages.NodeTransactionsRequest) -> messages.NodeTransactionsResponse:
-    page = transactions.of_node(driver, request.filter, request.limit, request.after, request.search)
+    page = transactions.of_node(
+        driver, request.filter, request.limit, request.after, request.search, request.visibility
+    )
     return messages.NodeTransactionsResponse(request.request_id, page, driver.trace.since_us)
 
 

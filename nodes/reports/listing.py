@@ -17,7 +17,7 @@ from nodes.sql.databases import (
     find_database,
     require_database,
 )
-from nodes.sql.schema import ColumnDef, TableDef
+from nodes.sql.schema import ColumnDef, EntryKind, TableDef
 from nodes.sql.values.types import to_client
 from nodes.sql.versions import schema_object
 from txstore.protocol.messages import (
@@ -30,6 +30,7 @@ from txstore.protocol.messages import (
 )
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import SchemaObject, ShardInfo, TableColumn, TableInfo
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_TABLES = 500
@@ -38,14 +39,16 @@ PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
 CatalogRequest = TablesRequest | DefinitionsRequest | DatabasesRequest
 
 
-def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | DefinitionsResponse | DatabasesResponse:
+def answer(
+    catalog: Catalog, request: CatalogRequest, visibility: Visibility
+) -> TablesResponse | DefinitionsResponse | DatabasesResponse:
     """Returns the response to a request for tables, definitions or databases. Raises BadRequest if it asks for the
     tables of an unknown database.
     """
     if isinstance(request, TablesRequest):
         return TablesResponse(request.request_id, tables(catalog, request))
     if isinstance(request, DefinitionsRequest):
-        return DefinitionsResponse(request.request_id, definitions(catalog, request.after))
+        return DefinitionsResponse(request.request_id, definitions(catalog, request.after, visibility))
     databases = [find_database(catalog.table, request.name)] if request.name else [*all_databases(catalog.objects)]
     return DatabasesResponse(
         request.request_id, [database_info(catalog.table, database) for database in databases if database is not None]
@@ -72,11 +75,16 @@ def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
     return [_table(catalog.user_tables[name]) for name in page]
 
 
-def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
+def definitions(catalog: Catalog, after: int, visibility: Visibility = EVERYTHING) -> list[SchemaObject]:
     """Returns a page of the schema's objects whose ids are above `after`, each with the SQL that creates it. The page
-    is empty only if there are none.
+    is empty only if there are none. It leaves out the objects of the databases that `visibility` does not show.
     """
-    remaining = [entry for entry in catalog.objects if entry.id > after]
+    remaining = [
+        entry
+        for entry in catalog.objects
+        if entry.id > after
+        and (entry.kind == EntryKind.DATABASE or visibility.shows_namespaces([namespace_of(entry.name)]))
+    ]
     page = list[SchemaObject]()
     characters = 0
     for entry in heapq.nsmallest(MAX_TABLES, remaining, key=lambda candidate: candidate.id):

@@ -21,6 +21,7 @@ from txstore.errors import BadRequest, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import FILTERS, MAX_TRANSACTIONS, Trace, TraceStep, TxnFilter, TxnStatus, TxnSummary
 from txstore.protocol.requests import TxnSummaryPage as Page
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import TxnSearch
 
 SEARCH_CHARACTERS = 200
@@ -89,7 +90,14 @@ def _key(table: TableDef, text: str) -> bytes:
     return keys.encode(types[: len(values)], values) if values else b""
 
 
-def of_node(driver: Driver, category: str, limit: int, after: str, search: TxnSearch | None = None) -> list[TxnSummary]:
+def of_node(
+    driver: Driver,
+    category: str,
+    limit: int,
+    after: str,
+    search: TxnSearch | None = None,
+    visibility: Visibility = EVERYTHING,
+) -> list[TxnSummary]:
     """Returns up to `limit + 1` transactions after the cursor. The extra one shows that more follow."""
     if category == TxnFilter.IN_DOUBT:
         return _page(in_doubt.of_node(driver), category, limit + 1, rank_of_cursor(after))
@@ -97,7 +105,7 @@ def of_node(driver: Driver, category: str, limit: int, after: str, search: TxnSe
         matches = None if search is None else matcher(driver, category, search)
     except StoreError:  # the node that merges the pages has accepted this search, so its catalog differs from ours
         return []
-    return driver.trace.transactions(category, limit + 1, rank_of_cursor(after), matches)
+    return driver.trace.transactions(category, limit + 1, rank_of_cursor(after), matches, visibility)
 
 
 def _page(summaries: list[TxnSummary], category: str, limit: int, after: Rank) -> list[TxnSummary]:

@@ -189,8 +189,9 @@ def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
     id = _snapshot_id(driver, usage.user, usage.ts)
     age_ms = (driver.now - usage.begun_at) * TICK_MS
     state = RequestState.LOADING if usage.rows_written else RequestState.ON_SNAPSHOT
+    progress = usage.rows_read, usage.bytes_read, usage.rows_written
     return ActiveRequest(
-        id, driver.node, usage.user, state, age_ms, [usage.sql], usage.rows_read, usage.bytes_read, usage.rows_written
+        id, driver.node, usage.user, state, age_ms, [usage.sql], *progress, namespaces=(usage.namespace,)
     )
 
 
@@ -212,11 +213,10 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
-    texts = [
-        without_password(statement.sql[:CHARACTERS_SHOWN])
-        for statement in request.request.statements[:STATEMENTS_SHOWN]
-    ]
+    statements = request.request.statements[:STATEMENTS_SHOWN]
+    texts = [without_password(statement.sql[:CHARACTERS_SHOWN]) for statement in statements]
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
+    listed.namespaces = tuple([driver.catalog.namespace_for(statement.context.database) for statement in statements])
     listed.plans = [bound.outline for bound in request.bounds[:STATEMENTS_SHOWN]]
     listed.rows_read = request.ddl.rows_read if request.ddl else 0
     listed.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
@@ -233,6 +233,7 @@ def _transaction(driver: Driver, txn: InteractiveTxn) -> ActiveRequest:
     age_ms = (driver.now - txn.begun_at) * TICK_MS
     texts = [sql[:CHARACTERS_SHOWN] for sql in txn.last[:STATEMENTS_SHOWN]]
     listed = ActiveRequest(txn.id, driver.node, txn.user, state, age_ms, texts, rows_written=txn.rows_written)
+    listed.namespaces = txn.record.namespaces
     if state == RequestState.IDLE:
         listed.idle_ms = max(0, driver.env.clock_us() - paused_us) // 1_000
     listed.plans = [bound.outline for bound in driver.gateway.statistics.current.get(txn.txn, [])[:STATEMENTS_SHOWN]]
@@ -256,9 +257,8 @@ def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
     reports = []
     for txn in dict.fromkeys(listed):
         held = lock_table.held_by(txn)
-        shown = [
-            f"{mode.name} on {_describe(participant, resource)}" for resource, mode in islice(held.items(), LOCKS_SHOWN)
-        ]
+        resources = list(islice(held, LOCKS_SHOWN))
+        shown = [f"{held[resource].name} on {_describe(participant, resource)}" for resource in resources]
         locks = TxnLocks(ids.to_text(txn), group.group, len(held), shown)
         if wait := waits.get(txn):
             locks.blocker = ids.to_text(wait[0])
@@ -267,6 +267,8 @@ def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
             table = participant.state.engine.table(table_id)
             locks.row_table = table.name if table is not None and key else ""
             locks.waited_ms = now_ms - group.lock_waits.waiters[txn]
+            resources.append(wait[1])
+        locks.namespaces = tuple([_namespace(participant, resource) for resource in resources])
         reports.append(locks)
     return reports
 
@@ -336,6 +338,12 @@ def _table_lock(participant: Participant, table_id: int, mode: Mode) -> TableLoc
     if table is None or table.kind != EntryKind.TABLE:
         return None
     return TableLock(table_oid(table), namespace_of(table.name), mode.name)
+
+
+def _namespace(participant: Participant, resource: Resource) -> str:
+    """Returns the namespace of the table that a locked resource belongs to."""
+    table = participant.state.engine.table(resource[0])
+    return "" if table is None else namespace_of(table.name)
 
 
 def _describe(participant: Participant, resource: Resource) -> str:

@@ -26,6 +26,7 @@ from nodes.messages import response_codec
 from nodes.network.connection import Connection
 from nodes.reports import listing, trace_annotations
 from nodes.reports.fan_out import FanOut, not_bootstrapped
+from nodes.reports.redaction import redacted
 from nodes.resources import LoopLoad
 from nodes.runtime.priority import PrioritySigner
 from nodes.runtime.rights import restrict
@@ -50,10 +51,19 @@ from txstore.protocol.messages import (
 from txstore.protocol.relay import NodeState
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
 from txstore.protocol.roles import ADMIN
+from txstore.protocol.visibility import Visibility
 
 MAX_NODES_WITH_HINT = 3  # a larger cluster recommends no gateway: the oracle's leader is its busiest node already
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
 SchemaRequest = listing.CatalogRequest | messages.AccessRequest | messages.RolesRequest
+ReportRequest = (
+    messages.TransactionsRequest
+    | messages.TraceRequest
+    | messages.WorkloadRequest
+    | TxnLookupRequest
+    | messages.VisibilityRequest
+)
+REFRESH_MS = 500  # a report waits this long for the catalog
 # Only operators may send these.
 _ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest, messages.BalancerOrderRequest)
 
@@ -169,9 +179,6 @@ class ClientHandler:
         if isinstance(message, messages.MetricsRequest):
             self._fan_out.metrics(self._responder(connection, message.request_id, messages.MetricsResponse))
             return
-        if isinstance(message, messages.TransactionsRequest | messages.TraceRequest):
-            self._on_fan_out(connection, message)
-            return
         gateway = self._gateway()
         if gateway is None:
             _send_error(connection, message.request_id, not_bootstrapped())
@@ -196,26 +203,49 @@ class ClientHandler:
             )
         elif isinstance(message, CancelRequest) and (refusal := cancel_error(message.id, message.user)) is not None:
             _send_error(connection, message.request_id, refusal)
-        elif isinstance(message, messages.WorkloadRequest):
-            self._fan_out.workload(message, self._responder(connection, message.request_id, messages.WorkloadResponse))
         elif isinstance(message, messages.AnnotateRequest):
             _on_annotate(gateway, connection, message)
-        else:  # a TxnLookupRequest
-            callback = self._responder(connection, message.request_id, messages.TxnLookupResponse)
-            gateway.rpc.txn_status(message.id, message.fence, message.timeout_ms, callback, message.since, message.user)
-
-    def _on_fan_out(
-        self, connection: Connection, message: messages.TransactionsRequest | messages.TraceRequest
-    ) -> None:
-        if isinstance(message, messages.TransactionSearchRequest):
-            self._fan_out.search(
-                message, self._responder(connection, message.request_id, messages.TransactionsResponse)
-            )
-        elif isinstance(message, messages.TransactionsRequest):
-            callback = self._responder(connection, message.request_id, messages.TransactionsResponse)
-            self._fan_out.transactions(message.filter, message.limit, message.after, callback)
         else:
-            self._fan_out.trace(message.id, self._responder(connection, message.request_id, messages.TraceResponse))
+            self._on_report(gateway, connection, message)
+
+    def _on_report(self, gateway: Gateway, connection: Connection, message: ReportRequest) -> None:
+        """Answers a request whose report may quote statements, with what its user may see.
+
+        Unless the user may see everything, this node's catalog first catches up, so that it misses no REVOKE. It waits
+        only briefly, because reports matter most while the cluster has no majority.
+        """
+        visibility = partial(gateway.statements.authorizer.visibility, message.user, _certified_role(connection))
+
+        def report(_: StoreError | None) -> None:
+            try:
+                self._report(gateway, connection, message, visibility())
+            except Exception as error:  # as in `receive`
+                _send_error(connection, message.request_id, internal_error(error))
+
+        if visibility().is_unlimited:
+            report(None)
+        else:
+            gateway.rpc.refresh_catalog(deadline_after(gateway.host.now, REFRESH_MS), report)
+
+    def _report(self, gateway: Gateway, connection: Connection, message: ReportRequest, visibility: Visibility) -> None:
+        def responder(response: Callable[[int, Any], messages.ToClient]) -> Callable[[Any], None]:
+            respond = self._responder(connection, message.request_id, response)
+            return lambda report: respond(redacted(report, message.user, visibility))
+
+        if isinstance(message, messages.VisibilityRequest):
+            _send(connection, messages.VisibilityResponse(message.request_id, visibility))
+        elif isinstance(message, messages.TransactionSearchRequest):
+            self._fan_out.search(message, responder(messages.TransactionsResponse), visibility)
+        elif isinstance(message, messages.TransactionsRequest):
+            callback = responder(messages.TransactionsResponse)
+            self._fan_out.transactions(message.filter, message.limit, message.after, callback, None, visibility)
+        elif isinstance(message, messages.TraceRequest):
+            self._fan_out.trace(message.id, responder(messages.TraceResponse))
+        elif isinstance(message, TxnLookupRequest):
+            callback = responder(messages.TxnLookupResponse)
+            gateway.rpc.txn_status(message.id, message.fence, message.timeout_ms, callback, message.since, message.user)
+        else:
+            self._fan_out.workload(message, responder(messages.WorkloadResponse))
 
     def _on_begin(self, gateway: Gateway, connection: Connection, message: BeginRequest) -> None:
         horizon = gateway.attempts.newest_ts - at_ms(gateway.host.constants.txn_timeout_ms)
@@ -373,7 +403,7 @@ def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaReque
     Whoever may connect to a database sees its schema.
     """
     authorizer = gateway.statements.authorizer
-    role = role_of(connection.certificate.rights) if connection.role == CredentialRole.APPLICATION else ADMIN
+    role = _certified_role(connection)
     if isinstance(message, messages.AccessRequest):
         return messages.AccessResponse(message.request_id, authorizer.summary(message.roles))
     if isinstance(message, messages.RolesRequest):
@@ -384,7 +414,12 @@ def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaReque
         authorizer.connect(message.user, role, message.database)
     if isinstance(message, messages.DefinitionsRequest) and not authorizer.reads_all(message.user, role):
         raise Forbidden("only those who may read all tables get the definitions of all databases; nothing happened")
-    return listing.answer(gateway.catalog, message)
+    return listing.answer(gateway.catalog, message, authorizer.visibility(message.user, role))
+
+
+def _certified_role(connection: Connection) -> int:
+    """Returns the role that an application's credential names. That of any other client follows from its user."""
+    return role_of(connection.certificate.rights) if connection.role == CredentialRole.APPLICATION else ADMIN
 
 
 def _status_response(application: int, request_id: int, status: dict[str, Any]) -> messages.StatusResponse:

@@ -10,6 +10,7 @@ from monitoring.promql import Window
 from monitoring.workload import running
 from txstore.protocol import ids
 from txstore.protocol.samples import sample
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import ActiveRequest, RequestState, TxnLocks, Workload
 
 HOLDER, *WAITERS = (ids.to_text(ids.new_txn_id(1 << 20, 1, 1, number, "c1", b"abc")) for number in range(4))
@@ -30,7 +31,8 @@ def advise(
     trees = running.trees(Workload([holder], queue))
     totals = {"txstore_lock_wait_seconds_sum": average_waiters, "txstore_lock_wait_seconds_count": waits_per_s}
     recent = Window([sample(name, total) for name, total in totals.items()], [sample(name, 0) for name in totals], 1)
-    return [*locks.idle_blockers(trees, may_read), *locks.hot_rows(trees, recent, may_read)]
+    visibility = EVERYTHING if may_read else Visibility({"other": "@other#7/"})
+    return [*locks.idle_blockers(trees, visibility), *locks.hot_rows(trees, recent, visibility)]
 
 
 @pytest.mark.parametrize(

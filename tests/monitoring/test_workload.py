@@ -184,6 +184,8 @@ def test_only_readers_see_texts_and_keys(client: Client, monkeypatch: pytest.Mon
     hidden = client.get(f"/admin/{path}")
     assert (hidden.status_code, "secret" in hidden.text, A in hidden.text) == (200, False, False)
     user.user_permissions.add(Permission.objects.get(codename="read"))
+    assert "secret" not in client.get(f"/admin/{path}").text  # no node confirms that it may connect
+    user.user_permissions.add(Permission.objects.get(codename="write"))
     assert "secret" in client.get(f"/admin/{path}").text
     assert client.post(f"/admin/running/{A}/end/").status_code == 403
 

@@ -38,6 +38,6 @@ class AdminClient:
         assert token, f"{path} has no form"
         return self._http.post(action, data={"csrfmiddlewaretoken": token[1], **fields}).raise_for_status()
 
-    def log_in(self, password: str) -> None:
-        page = self.post("/admin/login/?next=/admin/", {"username": "admin", "password": password, "next": "/admin/"})
+    def log_in(self, password: str, user: str = "admin") -> None:
+        page = self.post("/admin/login/?next=/admin/", {"username": user, "password": password, "next": "/admin/"})
         assert "/admin/logout/" in page, "the password was not accepted"

@@ -24,6 +24,7 @@ from txstore.protocol.requests import (
     TxnStatus,
     TxnSummaryPage,
 )
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import Workload
 
 TOKEN = "the-token-of-this-test"
@@ -73,6 +74,9 @@ class FakeCluster:
         """Appends the user to `users`."""
         self.users.append(user)
         return self
+
+    def visibility(self, timeout: float) -> Visibility:
+        return EVERYTHING
 
     def in_database(self, name: str) -> FakeCluster:
         return self

@@ -40,6 +40,7 @@ from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.totals import StatementsReset
 from txstore.protocol.versions import VersionScan, VersionsPage
+from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
 
 TABLES_PER_PAGE = 500
@@ -538,6 +539,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
             lambda n, ms: messages.AccessRequest(n, roles, ms), messages.AccessResponse, timeout
         )
         return response.summary
+
+    async def visibility(self, timeout: float | None = None) -> Visibility:
+        """Returns the `databases` whose statements the user may see in reports, or None there for all.
+
+        Only the cluster's own programs use this.
+        """
+        response = await self._call(lambda n, ms: messages.VisibilityRequest(n), messages.VisibilityResponse, timeout)
+        return response.visibility
 
     async def roles_version(self, timeout: float | None = None) -> RolesVersion:
         """Returns the `version` and the `digest` of the nodes' list of roles.

@@ -394,6 +394,7 @@ class Cluster:
     tables = _blocking(BaseCluster.tables)
     definitions = _blocking(BaseCluster.definitions)
     access_summary = _blocking(BaseCluster.access_summary)
+    visibility = _blocking(BaseCluster.visibility)
     roles_version = _blocking(BaseCluster.roles_version)
     table = _blocking(BaseCluster.table)
     shards = _blocking(BaseCluster.shards)

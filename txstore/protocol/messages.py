@@ -24,6 +24,7 @@ from txstore.protocol.roles import ADMIN, AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.totals import StatementsReset
 from txstore.protocol.versions import VersionScan, VersionsPage
+from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import TxnSearch, Workload
 
 
@@ -333,6 +334,19 @@ class AccessResponse(msgspec.Struct, array_like=True, tag=275):
     summary: AccessSummary
 
 
+class VisibilityRequest(ClientMessage, array_like=True, tag=370):
+    """Asks of which databases the user may see the statements. The answer is VisibilityResponse or ErrorResponse."""
+
+    request_id: int
+
+
+class VisibilityResponse(msgspec.Struct, array_like=True, tag=371):
+    """Answers a VisibilityRequest."""
+
+    request_id: int
+    visibility: Visibility
+
+
 class RolesRequest(ClientMessage, array_like=True, tag=276):
     """Asks which list of roles the nodes have. It is answered like TablesRequest."""
 
@@ -533,7 +547,7 @@ FromClient = (
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
     | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DatabasesRequest
     | DefinitionsRequest | ChangesRequest | PlacementRequest | BalancerOrderRequest
-    | VersionsRequest | AccessRequest | RolesRequest | RelayRequest
+    | VersionsRequest | AccessRequest | RolesRequest | VisibilityRequest | RelayRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
@@ -541,4 +555,5 @@ ToClient = (
     | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
     | DatabasesResponse | PlacementResponse
     | DefinitionsResponse | ChangesResponse | VersionsResponse | AccessResponse | RolesResponse
+    | VisibilityResponse
 )  # fmt: skip

@@ -18,6 +18,7 @@ import msgspec
 from txstore.errors import ErrorInfo
 from txstore.protocol.requests import Request
 from txstore.protocol.statistics_views import RowSet, TableScope
+from txstore.protocol.visibility import Visibility
 
 WINDOW_BYTES = 256 << 10
 ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4  # this much is acknowledged even if there is no data to send with it
@@ -271,11 +272,13 @@ class ReadCatalogs(Item):
 class ReadClusterRows(Item):
     """Asks for the rows of a statistics view. The answer's value is ClusterRows, with the `wanted` set among others.
 
-    It has the details only of the `visible_roles`, or of all if that is None.
+    It has the details only of the `visible_roles`, or of all if that is None. It has texts only as far as `visibility`
+    shows their databases.
     """
 
     wanted: RowSet
     visible_roles: list[int] | None
+    visibility: Visibility
 
 
 class ReadTableRows(Item):

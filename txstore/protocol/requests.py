@@ -630,6 +630,7 @@ class TxnSummary(msgspec.Struct, array_like=True):
     decision: DecisionInfo | None = None
     timings: list[StatementTiming] = []
     comment: str = ""
+    namespaces: tuple[str, ...] = ("",)  # those of the databases of its statements (namespaces.py)
 
     @property
     def duration_us(self) -> int:

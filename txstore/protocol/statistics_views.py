@@ -12,6 +12,8 @@ import msgspec
 
 FIGURE_PARTS = 251  # a node splits the sets `sizes` and `tables` into this many parts, by the ids of the tables
 
+HIDDEN_QUERY = "<insufficient privilege>"  # as in PostgreSQL, this stands for a text that the role may not see
+
 
 class RowSet(StrEnum):
     """A set of rows that a statement can ask for. nodes/postgres/setup/63-statistics.sql reads it under this name."""

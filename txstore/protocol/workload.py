@@ -63,6 +63,7 @@ class ActiveRequest(msgspec.Struct, array_like=True):
     rows_written: int = 0
     plans: list[str] = []  # the outlines for `statements`, while these run (nodes/sql/outline.py)
     idle_ms: int = 0  # for how long it has been in the state IDLE
+    namespaces: tuple[str, ...] = ("",)  # those of the databases of its statements (namespaces.py)
 
 
 class TableLock(msgspec.Struct, array_like=True, frozen=True):
@@ -78,8 +79,8 @@ class TxnLocks(msgspec.Struct, array_like=True):
 
     If it has a `blocker`, it has waited `waited_ms` for that transaction to release `wanted`.
 
-    A request for `table_locks` gets the last four fields in place of `held` and `wanted`. They have no keys.
-    `wanted_table` is None if it waits for rows, and `wait_start_ms` counts from 1970.
+    A request for `table_locks` gets `tables` and the next three fields in place of `held` and `wanted`. They
+    have no keys. `wanted_table` is None if it waits for rows, and `wait_start_ms` counts from 1970.
     """
 
     id: str
@@ -94,6 +95,7 @@ class TxnLocks(msgspec.Struct, array_like=True):
     blockers: list[str] = []
     wanted_table: TableLock | None = None
     wait_start_ms: int = 0
+    namespaces: tuple[str, ...] = ("",)  # those of the tables in `held` and `wanted` (namespaces.py)
 
 
 class SlowCall(msgspec.Struct, array_like=True, frozen=True):

@@ -42,6 +42,7 @@ from txstore.protocol.roles import (
     RolesVersion,
     digest_of,
 )
+from txstore.protocol.visibility import EVERYTHING, NOTHING, Visibility
 
 MAX_CONTEXTS = 4_096  # the cache of resolved contexts is emptied when it has more
 
@@ -64,6 +65,7 @@ class Authorizer:
         # Maps a user and the context that it has sent to the completed context and its access level.
         self._contexts: dict[tuple[int, StatementContext], tuple[StatementContext, AccessLevel]] = {}
         self._used: dict[int, tuple[bool, str]] | None = None  # the result of `_uses`, once `summary` has needed it
+        self._databases: list[TableDef] | None = None  # once `visibility` has needed them
 
     def _follow(self) -> None:
         """Reloads the roles and empties the caches, if the catalog has changed or too many contexts are cached."""
@@ -72,6 +74,7 @@ class Authorizer:
             self._roles = self._roles.following(self._catalog.table(ROLES_ENTRY))
             self._contexts = {}
             self._used = None
+            self._databases = None
 
     def assign_roles(self, statements: list[Statement], user: int) -> AccessLevel:
         """Puts the ids of the roles into each statement's context, and returns the lowest access level of these roles.
@@ -171,6 +174,20 @@ class Authorizer:
             return READ_ALL in self._roles.of(self._login(user, certified))
         except BadRequest:
             return False
+
+    def visibility(self, user: int, certified: int) -> Visibility:
+        """Returns the databases that the user's own role may connect to, and whose statements it may therefore see."""
+        self._follow()
+        try:
+            role = self._login(user, certified)
+        except BadRequest:
+            return NOTHING
+        if ADMIN in self._roles.of(role):
+            return EVERYTHING
+        if self._databases is None:
+            self._databases = all_databases(self._catalog.objects)
+        allowed = [database for database in self._databases if self._roles.holds(role, "CONNECT", database, database)]
+        return Visibility({database.short_name: database_def(database).namespace for database in allowed})
 
     def may_read(self, user: int, context: StatementContext | None, entry: TableDef) -> bool:
         """Returns whether the user has SELECT on the table `entry`, or on its table if `entry` is an index.

@@ -12,8 +12,10 @@ from __future__ import annotations
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.retention import Holds
+from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from txstore.errors import TransactionAborted
+from txstore.protocol.requests import Statement
 
 HEARTBEATS_PER_READ = 3  # a read is covered by several heartbeats, because one may be lost
 MAX_SNAPSHOTS = 2_000  # limits those that are listed, and those that are cancelled; any number can hold history
@@ -25,7 +27,8 @@ IDLE_TICKS = 30_000 // TICK_MS  # it stays listed for this long after its last r
 class SnapshotUsage:
     """Adds up one user's reads of one snapshot at this gateway.
 
-    `begun_at` and `used_at` are the ticks of the first and the last read. `sql` is the beginning of the last statement.
+    `begun_at` and `used_at` are the ticks of the first and the last read. `sql` is the beginning of the last statement,
+    and `namespace` is that of its database.
     """
 
     def __init__(self, user: int, ts: int, now: int) -> None:
@@ -33,35 +36,37 @@ class SnapshotUsage:
         self.ts = ts
         self.begun_at = self.used_at = now
         self.rows_read = self.bytes_read = self.rows_written = 0
-        self.sql = ""
+        self.sql = self.namespace = ""
 
 
 class SnapshotRegistry:
     """Keeps one gateway's record of the snapshots that are held, in use, or cancelled."""
 
-    def __init__(self, host: GatewayHost) -> None:
+    def __init__(self, host: GatewayHost, catalog: Catalog) -> None:
         self._host = host
+        self._catalog = catalog
         self._held_ms = HEARTBEATS_PER_READ * host.constants.hold_every_ms
         self._holds = Holds(self._held_ms)
         self._usages: dict[tuple[int, int], SnapshotUsage] = {}  # by (user, ts), least recently read first
         self._cancelled: dict[tuple[int, int], None] = {}  # a set of (user, ts), oldest first
 
-    def on_read(self, user: int, ts: int, sql: str, rows_read: int, bytes_read: int) -> None:
+    def on_read(self, user: int, ts: int, statement: Statement, rows_read: int, bytes_read: int) -> None:
         """Records a successful request with `as_of`."""
         self.hold(ts)
-        usage = self._use(user, ts, sql)
+        usage = self._use(user, ts, statement)
         usage.rows_read += rows_read
         usage.bytes_read += bytes_read
 
-    def on_batch(self, user: int, load_ts: int, sql: str, rows_written: int) -> None:
+    def on_batch(self, user: int, load_ts: int, statement: Statement, rows_written: int) -> None:
         """Records a committed batch of a load."""
-        self._use(user, load_ts, sql).rows_written += rows_written
+        self._use(user, load_ts, statement).rows_written += rows_written
 
-    def _use(self, user: int, ts: int, sql: str) -> SnapshotUsage:
+    def _use(self, user: int, ts: int, statement: Statement) -> SnapshotUsage:
         """Returns the snapshot's record, which it creates if necessary, and marks as the most recently used."""
         usage = self._usages.pop((user, ts), None) or SnapshotUsage(user, ts, self._host.now)
         usage.used_at = self._host.now
-        usage.sql = sql[:SQL_CHARACTERS]
+        usage.sql = statement.sql[:SQL_CHARACTERS]
+        usage.namespace = self._catalog.namespace_for(statement.context.database)
         self._usages[user, ts] = usage
         if len(self._usages) > MAX_SNAPSHOTS:
             del self._usages[next(iter(self._usages))]

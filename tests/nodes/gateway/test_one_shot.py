@@ -31,7 +31,7 @@ def new_gateway() -> Gateway:
         constants=Constants(),
         env=SimpleNamespace(clock_us=int),
         counts=RequestCounters(),
-        trace=TraceRecorder(1, lambda: 0),
+        trace=TraceRecorder(1, lambda: 0, str),
     )
     return Gateway(node, Catalog())
 

@@ -114,7 +114,7 @@ def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> Non
 
 
 def test_a_record_prepares_its_text_once_for_all_searches_until_it_changes() -> None:
-    record = AttemptRecord(b"", 1, [], 0)
+    record = AttemptRecord(b"", 1, [], 0, str)
     pattern = re.compile("delete")
     record.add_statements([Statement("SELECT 1")])
     assert not record.mentions(pattern)

@@ -39,7 +39,7 @@ def txn_of(counter: int, commit_group: str = "c1") -> bytes:
 class Node:
     def __init__(self) -> None:
         self.clock = Clock()
-        self.trace = TraceRecorder(NODE, self.clock)
+        self.trace = TraceRecorder(NODE, self.clock, str)
 
     def listed(self, which: str, limit: int = 10_000) -> list[TxnSummary]:
         return self.trace.transactions(which, limit, FIRST_PAGE)
@@ -92,7 +92,7 @@ def test_a_large_request_keeps_its_first_statements_and_counts_the_rest(node: No
 
 
 def test_an_attempt_that_still_runs_keeps_its_waits_when_newer_ones_displace_it() -> None:
-    recorder = traces.TraceRecorder(NODE, lambda: 1)
+    recorder = traces.TraceRecorder(NODE, lambda: 1, str)
     recorder.begin(txn_of(0), 1, [], [], None).waterfall.begin(TimingKind.STATEMENT, "UPDATE", 1)
     for number in range(traces.NEWEST_KEPT):
         recorder.begin(txn_of(1 + number), 1, [], [], None)

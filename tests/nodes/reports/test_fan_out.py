@@ -110,7 +110,7 @@ class _Driver:
     def take_notable(self) -> Any:
         return self.notable.pop(0) if self.notable else None
 
-    def transactions(self, which: str, limit: int, after: Any, matches: None) -> list[Any]:
+    def transactions(self, which: str, limit: int, after: Any, matches: None, visibility: Any) -> list[Any]:
         return [TXN]
 
     def find(self, txn: bytes) -> tuple[Any, list[Any]]:
@@ -311,7 +311,7 @@ def test_a_trace_is_gathered_from_all_nodes_with_its_status(host: FakeHost) -> N
 
 def test_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_it(host: FakeHost) -> None:
     txn = ids.from_text(TXN.id)
-    records = [AttemptRecord(txn, 1, ["s1"], 5), AttemptRecord(txn, 1, ["s1"], 6)]
+    records = [AttemptRecord(txn, 1, ["s1"], 5, str), AttemptRecord(txn, 1, ["s1"], 6, str)]
     host.notable += records
     for _ in range(NOTABLE_TICKS):
         host.fan_out.tick()
@@ -331,7 +331,7 @@ def test_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_it(host: FakeH
 @pytest.mark.parametrize("nodes", [3, 30])
 def test_a_larger_cluster_fetches_no_more_traces(host: FakeHost, nodes: int) -> None:
     host.addresses = dict.fromkeys(range(1, nodes + 1), ("", 0))
-    host.notable += [AttemptRecord(ids.from_text(TXN.id), 1, ["s1"], 5)] * 100
+    host.notable += [AttemptRecord(ids.from_text(TXN.id), 1, ["s1"], 5, str)] * 100
     for _ in range(60 * NOTABLE_TICKS):
         host.fan_out.tick()
     assert nodes * (100 - len(host.notable)) == 60

@@ -33,7 +33,7 @@ class Node:
     role = CredentialRole.CLIENT
 
     def __init__(self) -> None:
-        self.trace = TraceRecorder(2, lambda: 1)
+        self.trace = TraceRecorder(2, lambda: 1, str)
         self.responses: list[Any] = []
         gateway: Any = SimpleNamespace(host=SimpleNamespace(trace=self.trace, cluster_id=CLUSTER))
         self.clients = ClientHandler(dict, lambda: gateway, None)  # type: ignore[arg-type]

@@ -15,7 +15,8 @@ from django.urls import path
 from django.views.decorators.http import require_http_methods
 from msgspec.structs import replace
 
-from monitoring.pages.views import may_read, render_page, staff_fragment, staff_page
+from monitoring.pages.views import render_page, staff_fragment, staff_page
+from monitoring.viewers import visibility_of
 from txstore.errors import StoreError
 from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
@@ -99,10 +100,13 @@ def _listed(request: HttpRequest) -> dict[str, Any]:
         connections = admin_client.send(server, AdminCommand.LIST)
     except StoreError as error:
         return {"server": server, "connections": [], "failure": str(error)}
-    if not may_read(request):
-        connections = [
-            replace(connection, statement="", last_statement="", transaction="") for connection in connections
-        ]
+    visibility = visibility_of(request.user)
+    connections = [
+        connection
+        if visibility.shows(connection.database)
+        else replace(connection, statement="", last_statement="", transaction="")
+        for connection in connections
+    ]
     return {"server": server, "connections": connections}
 
 

@@ -27,6 +27,7 @@ from txstore.errors import UNDEFINED_TABLE, OutcomeUnknown, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnFilter, TxnState, TxnStatus
 from txstore.server import store
+from txstore.server.accounts.callers import logged_in_user
 from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit
 
@@ -41,7 +42,7 @@ READ_S = 2.0
 
 def _context(request: HttpRequest) -> dict[str, Any]:
     try:
-        page = store.cluster().transactions(TxnFilter.IN_DOUBT, PAGE_SIZE, "")
+        page = store.on_behalf_of(logged_in_user(request)).transactions(TxnFilter.IN_DOUBT, PAGE_SIZE, "")
         return list_context(page if may_read(request) else redact(page, keep_ids=True))
     except StoreError as error:
         return {"error": str(error)}

@@ -10,7 +10,8 @@ from monitoring.checks.base import Check
 from monitoring.checks.rules import Moves, MovesPoll
 from monitoring.checks.schedule import configured_check
 from monitoring.checks.states import HealthState
-from monitoring.pages.views import may_read, render_page, staff_fragment, staff_page
+from monitoring.pages.views import render_page, staff_fragment, staff_page
+from monitoring.viewers import visibility_of
 from txstore.errors import StoreError
 from txstore.server import store
 from txstore.server.config.data_dir import MANAGE
@@ -37,7 +38,8 @@ def _context(request: HttpRequest) -> dict[str, object]:
     except StoreError as error:
         return {"unanswered": str(error)}
     check = configured_check(Moves.name)
-    return {"moves": [_card(summary, check, may_read(request)) for summary in moves], "manage": MANAGE}
+    visibility = visibility_of(request.user)
+    return {"moves": [_card(summary, check, visibility.shows(summary.database)) for summary in moves], "manage": MANAGE}
 
 
 def _card(summary: Summary, check: Check, shows_problem: bool) -> dict[str, object]:
@@ -46,7 +48,7 @@ def _card(summary: Summary, check: Check, shows_problem: bool) -> dict[str, obje
     (sample,) = check.evaluate(MovesPoll([health.move_facts(summary)]), {})
     problem = progress.problem
     if problem and not shows_problem:  # it can quote the key of a row
-        problem = "the mover reports a problem, which only users who may read the store can see"
+        problem = "the mover reports a problem, which only users who may read its database can see"
     return {
         "database": summary.database,
         "phase": phase,

@@ -7,6 +7,7 @@ from django.shortcuts import redirect
 from django.views.decorators.http import require_http_methods
 
 from monitoring.pages.views import render_page
+from monitoring.viewers import visibility_of
 from monitoring.workload.running import WaitNode, wait_trees
 from txstore.errors import StoreError
 from txstore.protocol.workload import owner_of
@@ -25,7 +26,7 @@ def end(request: HttpRequest, id: str) -> HttpResponse:
     except ValueError as error:
         raise Http404("there is no such transaction") from error
     if request.method != "POST":
-        return render_page(request, "txstore/running_end", "End", {"id": id, "work": _listed(id)})
+        return render_page(request, "txstore/running_end", "End", {"id": id, "work": _listed(request, id)})
     try:
         if audit.cancel(id, request.user.get_username(), Via.ADMIN):
             messages.success(request, "It was ended, and commits nothing more.")
@@ -36,9 +37,10 @@ def end(request: HttpRequest, id: str) -> HttpResponse:
     return redirect("monitoring:running")
 
 
-def _listed(id: str) -> WaitNode | None:
+def _listed(request: HttpRequest, id: str) -> WaitNode | None:
     """Returns the running work with this id, or None if it has finished or no node answers."""
     try:
-        return next((work for tree in wait_trees()[0] for work in tree if work.id == id), None)
+        trees, _ = wait_trees(visibility_of(request.user))
+        return next((work for tree in trees for work in tree if work.id == id), None)
     except StoreError:
         return None

@@ -1,7 +1,7 @@
 """Lists the tables, and shows each with its columns, indexes, shards and first rows.
 
-All staff see names and figures. Definitions, keys and rows need the permission to read. No page counts rows: the nodes
-measure them in the background.
+All staff see names and figures. Definitions, keys and rows need the permission to read, and CONNECT. No page counts
+rows: the nodes measure them in the background.
 """
 
 import time
@@ -18,6 +18,7 @@ from django.urls import path
 from monitoring.collect import CachedCall
 from monitoring.pages.views import may_read, render_page, staff_fragment, staff_page
 from monitoring.pages.workload import period_context
+from monitoring.viewers import visibility_of
 from monitoring.workload import usage
 from txstore.errors import StoreError
 from txstore.protocol.namespaces import local_name, namespace_of
@@ -102,7 +103,7 @@ def index_live(request: HttpRequest) -> HttpResponse:
     rows = []
     for name, table in context["tables"].items():
         is_named = wanted in name.lower()
-        matches = table.matches(wanted) if not is_named and may_read(request) else []
+        matches = table.matches(wanted) if not is_named and context["may_read"] else []
         if is_named or matches:
             counts = {"columns": len(table.info.columns), "indexes": len(table.indexes)}
             rows.append({"name": name, "matches": matches, **counts, **_totals(context, table.definition.name)})
@@ -147,9 +148,13 @@ def first_rows(request: HttpRequest) -> HttpResponse:
 
 
 def _context(request: HttpRequest) -> dict[str, Any]:
-    """Returns the `tables` by name, and the `figures` of their sizes and use, or an `error`."""
+    """Returns the `tables` by name, and the `figures` of their sizes and use, or an `error`.
+
+    `may_read` says whether the user may see the definitions and keys of this database.
+    """
+    dbname = console.dbname_of(request)
     try:
-        tables = _tables(console.dbname_of(request))
+        tables = _tables(dbname)
         answer = _sizes.get(fresh_s=1)
         shards = store.cluster().shards(TIMEOUT_S)
     except StoreError as error:
@@ -158,7 +163,8 @@ def _context(request: HttpRequest) -> dict[str, Any]:
     sizes = [size for size in answer.sizes if size.shard in live]  # a shard may have split since it was measured
     figures = {table["name"]: table for table in usage.tables(period_context(request)["interval"], sizes)}
     # The list of shards includes the catalog, which has no rows of these tables.
-    return {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
+    context = {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
+    return context | {"may_read": visibility_of(request.user).shows(dbname)}
 
 
 def _tables(dbname: str) -> dict[str, Table]:

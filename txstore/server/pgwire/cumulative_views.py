@@ -18,7 +18,7 @@ import msgspec
 from txstore.errors import OutcomeUnknown
 from txstore.protocol import ids
 from txstore.protocol.relay import ReadClusterRows, ResetStatements
-from txstore.protocol.statistics_views import ClusterRows, RowSet
+from txstore.protocol.statistics_views import HIDDEN_QUERY, ClusterRows, RowSet
 from txstore.protocol.totals import (
     DatabaseTotals,
     NodeTotals,
@@ -126,7 +126,7 @@ class CumulativeViews:
             rows = [{"dealloc": totals.evictions, "stats_reset": _time(totals.reset_us or totals.since_us)}]
         else:
             rows = [
-                _statement_row(statement, self._databases[statement.namespace], question.visible_roles)
+                _statement_row(statement, self._databases[statement.namespace], question)
                 for statement in totals.statements.values()
                 if statement.calls
             ]
@@ -155,15 +155,16 @@ def _database_row(name: str, namespace: str, totals: ClusterTotals) -> Row:
     return row | dict.fromkeys(_ALWAYS_ZERO, 0) | {"datname": name, "stats_reset": _time(totals.since_us)}
 
 
-def _statement_row(totals: StatementTotals, database: str, visible_roles: list[int] | None) -> Row:
-    is_visible = visible_roles is None or totals.role_id in visible_roles
+def _statement_row(totals: StatementTotals, database: str, question: ReadClusterRows) -> Row:
+    roles = question.visible_roles
+    is_visible = (roles is None or totals.role_id in roles) and question.visibility.shows(database)
     mean_s = totals.total_s / totals.calls
     return {
         "userid": totals.role_id,
         "datname": database,
         "toplevel": True,
         "queryid": query_id_of(totals.text) if is_visible else None,
-        "query": totals.text if is_visible else "<insufficient privilege>",
+        "query": totals.text if is_visible else HIDDEN_QUERY,
         "calls": totals.calls,
         "rows": totals.rows,
         "total_exec_time": totals.total_s * 1_000,

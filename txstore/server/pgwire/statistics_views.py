@@ -21,7 +21,8 @@ from txstore.errors import StoreError, TooLarge
 from txstore.protocol import ids
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import AdvisoryLock, ReadClusterRows
-from txstore.protocol.statistics_views import ClusterRows, RowSet
+from txstore.protocol.statistics_views import HIDDEN_QUERY, ClusterRows, RowSet
+from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import TableLock, TxnLocks
 from txstore.server.pgwire import activity, admin_client
 from txstore.server.pgwire.admin_client import ACTIVE, TIMEOUT_S, AdminCommand, Connection
@@ -68,7 +69,7 @@ class StatisticsViews:
 
     async def answer(self, question: ReadClusterRows) -> ClusterRows:
         """Returns the wanted set, and those that must fit it. Raises TooLarge."""
-        return rows_of(await self._activity.result(), question.wanted, question.visible_roles)
+        return rows_of(await self._activity.result(), question.wanted, question.visible_roles, question.visibility)
 
     async def _collect(self) -> ClusterActivity:
         cluster = ClusterActivity()
@@ -110,8 +111,13 @@ async def _connections_of(server: str, gaps: list[str]) -> list[Connection]:
         return []
 
 
-def rows_of(cluster: ClusterActivity, wanted: RowSet, visible_roles: list[int] | None) -> ClusterRows:
-    """Returns the sets for a role that may see the details of the `visible_roles`, or of all if that is None."""
+def rows_of(
+    cluster: ClusterActivity, wanted: RowSet, visible_roles: list[int] | None, visibility: Visibility
+) -> ClusterRows:
+    """Returns the sets for a role that may see the details of the `visible_roles`, or of all if that is None.
+
+    It sees queries only in the databases that `visibility` shows.
+    """
     pids = {connection.transaction: connection.pid for connection in cluster.connections if connection.transaction}
     locks = [*_transaction_locks(cluster, pids), *_advisory_locks(cluster.connections)]
     awaited = {lock["pid"]: lock["locktype"] for lock in locks if not lock["granted"]}
@@ -121,6 +127,8 @@ def rows_of(cluster: ClusterActivity, wanted: RowSet, visible_roles: list[int] |
         row = _public_columns(connection)
         if visible_roles is None or connection.role_id in visible_roles:
             row |= _private_columns(connection, awaited.get(connection.pid), query_bytes)
+        if not visibility.shows(connection.database):
+            row["query"] = HIDDEN_QUERY
         sessions.append(row)
     blockers = [{"pid": pid, "blocker": blocker} for pid, blocker in dict.fromkeys(_waits(cluster, pids))]
     sets = {RowSet.ACTIVITY: sessions, RowSet.LOCKS: locks, RowSet.BLOCKERS: blockers}
@@ -139,7 +147,7 @@ def _public_columns(connection: Connection) -> Row:
         "pid": connection.pid,
         "usesysid": connection.role_id,
         "application_name": connection.application.replace("\0", ""),  # jsonb would refuse the whole set
-        "query": "<insufficient privilege>",
+        "query": HIDDEN_QUERY,
     }
 
 

@@ -488,10 +488,11 @@ class SessionRunner:
 
     def _question(self, wanted: RowSet, roles: list[int] | None) -> ReadClusterRows | ReadTableRows:
         """Returns the question for a set of rows. `roles` is the result of `Authorizer.visible_roles`."""
-        if wanted not in (RowSet.SIZES, RowSet.TABLES):
-            return ReadClusterRows(wanted, roles)
+        authorizer = self._gateway.statements.authorizer
         context = self._settings.context
-        holds = self._gateway.statements.authorizer.privilege_test(self._user.account.id, context)
+        if wanted not in (RowSet.SIZES, RowSet.TABLES):
+            return ReadClusterRows(wanted, roles, authorizer.visibility(self._user.account.id, context.session_role_id))
+        holds = authorizer.privilege_test(self._user.account.id, context)
         scope = table_scope(self._gateway.catalog, context.database, lambda *right: roles is None or holds(*right))
         return ReadTableRows(wanted, scope)
 

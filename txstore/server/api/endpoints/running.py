@@ -4,6 +4,7 @@ from typing import Annotated, Self
 
 from msgspec import Struct
 
+from monitoring.viewers import visibility_of
 from monitoring.workload import running
 from txstore.protocol.ids import node_name
 from txstore.server.api import fields
@@ -60,6 +61,6 @@ class RunningView(StoreView):
     @endpoint("running", "List the transactions and reads in progress")
     def get(self, request: ApiRequest) -> Running:
         # Each tree lists one transaction or read, and then those that wait behind it.
-        trees, answer = running.wait_trees()
+        trees, answer = running.wait_trees(visibility_of(request.user))
         results = [RunningWork.of(work) for tree in trees for work in tree]
         return Running(results, answer.omitted, [node_name(node) for node in answer.unreachable])

@@ -1,0 +1,112 @@
+"""A reader sees the statements, keys and errors of a database only if it may connect to it, wherever they are shown."""
+
+from __future__ import annotations
+
+import json
+import re
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
+
+import pytest
+
+from tests.support.admin import AdminClient
+from tests.support.rest import ApiClient, post
+from tests.support.sql_server import PASSWORD
+from tests.support.waiting import eventually
+from txstore.errors import StoreError
+from txstore.protocol.roles import FIRST_USER
+
+SECRETS = {"secret_key", "secret_value", "secret_column"}
+
+
+def secrets_in(*texts):
+    return {secret for secret in SECRETS for text in texts if secret in str(text)}
+
+
+@pytest.fixture
+def web(server):
+    server.web.start()
+    yield server.web
+    server.web.stop()
+
+
+def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
+    connection.execute(f"CREATE USER rita PASSWORD '{PASSWORD}' IN ROLE readers, pg_monitor")
+    connection.execute("CREATE EXTENSION pg_stat_statements")
+    connection.execute("CREATE DATABASE vault")
+    connection.execute("REVOKE ALL ON DATABASE vault FROM PUBLIC")
+    server.shell("User.objects.filter(username='rita').update(is_staff=True)")
+    admin_api = ApiClient(web.address, web.token)
+    api = ApiClient(web.address, post(admin_api, "/api/v1/tokens", user="rita").body["token"])
+    browser = AdminClient(web.address)
+    browser.log_in(PASSWORD, "rita")
+    user = connection.execute("SELECT 'rita'::regrole::oid").fetchone()[0] - FIRST_USER
+
+    with (
+        server.connect(dbname="vault") as holder,
+        server.connect(dbname="vault") as waiter,
+        server.connect("rita") as rita,
+        server.cluster.client() as cluster,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        holder.execute("CREATE TABLE keys (id text PRIMARY KEY, secret_column text)")
+        holder.execute("INSERT INTO keys VALUES ('secret_key', 'secret_value')")
+        (committed,) = holder.execute("SHOW txstore.last_transaction").fetchone()
+        duplicate = {"statements": [{"sql": "INSERT INTO keys VALUES ('secret_key', 'x')"}]}
+        aborted = post(admin_api, "/api/v1/transactions?dbname=vault", **duplicate).body["transaction"]
+        holder.execute("BEGIN; UPDATE keys SET secret_column = 'secret_value' WHERE id = 'secret_key'")
+        waiting = pool.submit(waiter.execute, "DELETE FROM keys WHERE id = 'secret_key'")
+        eventually(lambda: any(locks.blocker for locks in cluster.running().locks), "the waiter")
+        client = cluster.on_behalf_of(user)
+        (sql_server,) = set(re.findall(r"connections/live/\?server=[^\"&]+", browser.get("/admin/connections/")))
+
+        def page(path):
+            return browser._http.get(f"/admin/{path}").text
+
+        def rest(path):
+            return json.dumps(api.request("GET", f"/api/v1/{path}").body)
+
+        def call(function, *arguments):
+            try:
+                return function(*arguments)
+            except StoreError as error:
+                return error
+
+        reports = {
+            "list": lambda: rest("transactions?limit=200"),
+            "aborted": lambda: rest("transactions?filter=aborted"),
+            "search": lambda: rest("transactions?statement=secret_value"),
+            "trace": lambda: rest(f"transactions/{committed}/trace"),
+            "running": lambda: rest("running"),
+            "list page": lambda: page("transactions/"),
+            "trace page": lambda: page(f"transactions/{quote(committed)}/"),
+            "running page": lambda: page("running/"),
+            "connections page": lambda: page(sql_server),
+            "table page": lambda: page("tables/table/live/?dbname=vault&name=keys"),
+            "client's running": lambda: call(client.running),
+            "client's definitions": lambda: call(client.definitions),
+            "pg_stat_activity": lambda: rita.execute("SELECT query FROM pg_stat_activity").fetchall(),
+            "pg_stat_statements": lambda: rita.execute("SELECT query FROM pg_stat_statements").fetchall(),
+        }
+        try:
+            assert {name for name, report in reports.items() if secrets_in(report())} == set()
+            assert api.request("GET", "/api/v1/transactions?statement=secret_value").body["results"] == []
+            assert api.request("GET", f"/api/v1/transactions/{committed}/trace").status == 403
+            assert api.txn_status(aborted).body["reason"] is None
+            assert admin_api.txn_status(aborted).body["reason"]
+            assert "waiting for a lock" in rest("running")
+            eventually(lambda: secrets_in(cluster.statistics({})), "a period of statistics")
+            assert not secrets_in(client.statistics({}))
+
+            connection.execute("GRANT CONNECT ON DATABASE vault TO rita")
+            for name, report in reports.items():
+                eventually(lambda report=report: secrets_in(report()), f"the texts in: {name}")
+        finally:
+            holder.execute("ROLLBACK")
+        waiting.result()
+
+    # Another database with the same name does not inherit the traces.
+    connection.execute("DROP DATABASE vault WITH (FORCE)")
+    connection.execute("CREATE DATABASE vault")
+    assert not secrets_in(rest("transactions?limit=200"))
+    connection.execute("DROP DATABASE vault WITH (FORCE)")
