@@ -18,7 +18,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.undo import ChangedRows, Findings, KeyKind, RowChange, ValueCount
+from txstore.protocol.undo import ChangedRows, Findings, KeyKind, ParentColumns, RowChange, ValueCount
 
 
 class Change(NamedTuple):
@@ -135,10 +135,21 @@ class CountRows(msgspec.Struct, array_like=True, tag="count rows"):
     def run(self, _: object = None) -> bytes:
         query = self.query
         side = ForeignKeySide(query.stored, query.columns)
-        counts = Counter([side.key_in(row) for row in rows.unpack(query.stored.table, self.packed)])
+        table = query.stored.table
+        found = rows.unpack(table, self.packed)
+        counts = Counter([side.key_in(row) for row in found])
+        holders = {}
+        parents = {}
+        if query.kind == KeyKind.PARENT:
+            holders = {side.key_in(row): versions.identity(list(rows.key_of(table, row))) for row in found}
+            positions = tuple([position for position, _ in query.columns])
+            is_primary = set(positions) == set(table.primary_key)
+            parents = {query.constraint: ParentColumns(table.id, () if is_primary else positions)}
         value_counts = [
-            ValueCount(query.constraint, query.kind, versions.identity(list(value)), counts[value])
+            ValueCount(
+                query.constraint, query.kind, versions.identity(list(value)), counts[value], holders.get(value, b"")
+            )
             for value in query.wanted()
             if value in counts
         ]
-        return msgspec.msgpack.encode(Findings(value_counts=value_counts))
+        return msgspec.msgpack.encode(Findings(value_counts=value_counts, parents=parents))

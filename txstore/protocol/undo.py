@@ -54,6 +54,7 @@ class KeyKind(IntEnum):
     RIVAL = 1  # the value is the key of a row that it may not exist beside, as under an exclusion constraint
     PARENT = 2  # children may refer to the value
     CHILD = 3  # a parent must have the value
+    NEW_PARENT = 4  # only in a conflict: the parent that has a child's value is not the one that had it
 
 
 class KeyDelta(msgspec.Struct, array_like=True, gc=False):
@@ -67,12 +68,25 @@ class KeyDelta(msgspec.Struct, array_like=True, gc=False):
 
 
 class ValueCount(msgspec.Struct, array_like=True, gc=False):
-    """Counts the rows that have a `value` at present. The counts of one statement's result add up."""
+    """Counts the rows that have a `value` at present. The counts of one statement's result add up.
+
+    For the kind PARENT, `holder` is the key of the row that has the value.
+    """
 
     constraint: int
     kind: KeyKind
     value: bytes
     count: int
+    holder: bytes = b""
+
+
+class ParentColumns(msgspec.Struct, array_like=True, frozen=True):
+    """The id of a foreign key's parent `table`, and the `positions` of the columns that it refers to. There are none
+    if these are the primary key.
+    """
+
+    table: int
+    positions: tuple[int, ...]
 
 
 class Findings(msgspec.Struct, array_like=True):
@@ -81,9 +95,11 @@ class Findings(msgspec.Struct, array_like=True):
     `obstacles` says in words why some rows cannot be undone, whatever becomes of the others. For the remaining rows,
     that follows from the `deltas` and `value_counts` of all statements together. If the table has added columns, a
     transaction also gets these rows `completed`, as they were judged. It must send them to UNDO_ROWS in that form.
+    `parents` describes the foreign keys for which `value_counts` has holders, by their ids.
     """
 
     obstacles: dict[int, str] = {}
     deltas: list[KeyDelta] = []
     value_counts: list[ValueCount] = []
     completed: dict[int, RowChange] = {}
+    parents: dict[int, ParentColumns] = {}

@@ -22,14 +22,16 @@ from tests.support.admin import AdminClient
 from tests.support.backups import start_log
 from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
 from tests.support.processes import peak_rss_kb
+from tests.support.tiers import sampled
 from tests.support.undo import commit, preview, undo, without_history
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import BadRequest, ConstraintViolation, NotSupported, SnapshotTooOld, StoreError
+from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSupported, SnapshotTooOld, StoreError
 from txstore.protocol.library_sql import DECISION_CREATE
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
+from txstore.protocol.visibility import Visibility
 from txstore.server.backups.archive import Archive
 from txstore.server.undo import worksheet
 from txstore.server.undo.reversal import open_undo
@@ -205,6 +207,87 @@ def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_pa
                 undo(client, first)
             undo(client, first, archive=archive)
         assert (rows_of(client, "books"), rows_of(client, "entries")) == before
+
+
+PEOPLE = [
+    "CREATE TABLE people (id int PRIMARY KEY, login text UNIQUE, bio text)",
+    "CREATE TABLE by_id (id int PRIMARY KEY, owner int REFERENCES people ON DELETE CASCADE)",
+    "CREATE TABLE by_login (id int PRIMARY KEY, owner text REFERENCES people (login) ON DELETE CASCADE)",
+    "INSERT INTO people VALUES (1, 'ace', 'private'), (2, 'bee', NULL)",
+    "INSERT INTO by_id VALUES (1, 1), (2, 2)",
+    "INSERT INTO by_login VALUES (1, 'ace'), (2, 'bee')",
+]
+EMPTYING = ["DELETE FROM by_id", "DELETE FROM by_login"]
+DELETE_ADA = "DELETE FROM people WHERE id = 1"
+ADD_BOB = "INSERT INTO people VALUES (1, 'ace', NULL)"
+COPY_PEOPLE = "ALTER TABLE people ADD number serial"
+# Each case has the mistake, the later commits, and the conflicts by table. "UNDO 0" undoes the first later commit.
+REPLACEMENTS = {
+    "a new parent": (EMPTYING, [DELETE_ADA, ADD_BOB], {"by_id": 1, "by_login": 1}),
+    "a cascade": ([DELETE_ADA], [ADD_BOB], {"people": 1, "by_id": 1, "by_login": 1}),
+    "the row itself": (["UPDATE people SET bio = NULL"], [DELETE_ADA, ADD_BOB], {"people": 1}),
+    "a name that has moved": (
+        EMPTYING, ["UPDATE people SET login = 'ada' WHERE id = 1", "UPDATE people SET login = 'ace' WHERE id = 2"],
+        {"by_login": 2},
+    ),
+    "a new row with the name": (
+        EMPTYING, ["UPDATE people SET login = 'ada' WHERE id = 1", "INSERT INTO people VALUES (3, 'ace')"],
+        {"by_login": 1},
+    ),
+    "a changed parent": (EMPTYING, ["UPDATE people SET bio = 'new'", COPY_PEOPLE, "UPDATE people SET bio = 'x'"], {}),
+    "a parent that is back": (EMPTYING, [DELETE_ADA, ADD_BOB, "UNDO 1", "UNDO 0", "UPDATE people SET bio = 'x'"], {}),
+    "across a copy": (EMPTYING, [DELETE_ADA, COPY_PEOPLE, ADD_BOB], {"by_id": 1, "by_login": 1}),
+    "a new table": (
+        ["DELETE FROM by_id"],
+        ["DROP TABLE people CASCADE", PEOPLE[0], PEOPLE[3],
+         "ALTER TABLE by_id ADD FOREIGN KEY (owner) REFERENCES people"],
+        {"by_id": 2},
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", sampled(REPLACEMENTS, 6))
+def test_no_row_goes_to_another_that_has_taken_a_key(empty: Cluster, tmp_path: Path, case: str) -> None:
+    mistake, later, expected = REPLACEMENTS[case]
+    commit(empty, *PEOPLE)
+    archive = Archive(str(tmp_path / "archive"))
+    _, log = start_log(empty, archive)
+    wrong = commit(empty, *mistake)
+    commits: list[str] = []
+    for sql in later:
+        log.extend()  # so the last commit is only in the store
+        commits.append(undo(empty, commits[int(sql[5:])]).id if sql.startswith("UNDO") else commit(empty, sql))
+    reports = [preview(empty, wrong)]
+    with without_history():
+        reports.append(preview(empty, wrong, archive))
+        log.extend()
+        reports.append(preview(empty, wrong, archive))
+    for report in reports:
+        assert {table.name: table.counts.conflicts for table in report.tables if table.conflicts} == expected
+    if expected:
+        assert "has taken" in str(conflicts_of(empty, wrong))
+        with pytest.raises(BadRequest, match="conflict with later changes"):
+            undo(empty, wrong)
+    else:
+        assert undo(empty, wrong).rows == 4
+
+
+def test_a_parent_that_is_replaced_after_the_preview_stops_the_undo(empty: Cluster) -> None:
+    commit(empty, *PEOPLE)
+    with open_undo(empty, None, commit(empty, *EMPTYING)) as pending:
+        assert not pending.preview().conflicts
+        commit(empty, DELETE_ADA)
+        commit(empty, ADD_BOB)
+        assert pending.apply(True, "tester")[1:] == (2, 2)
+    assert rows_of(empty, "by_login") == ["(2,bee)"]
+
+
+def test_an_operator_needs_connect_on_the_database(ledger: Cluster) -> None:
+    with open_undo(ledger, None, commit(ledger, "DELETE FROM entries")) as pending:
+        pending.visibility = Visibility({"other": "@other#7/"})
+        with pytest.raises(Forbidden, match="may not connect"):
+            pending.preview()
+        assert pending.report is None
 
 
 def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Cluster) -> None:
@@ -555,12 +638,31 @@ def with_added_columns(old: tuple[Any, ...], present: tuple[Any, ...] | None, wi
     return (*old, *[values[at] for at in range(len(old), width)])
 
 
-def model_undo(before: State, after: State, present: State, width: int) -> tuple[State, int, int]:
+def replaced_keys(commits: list[tuple[State, int | None]], first: int) -> set[tuple[Any, ...]]:
+    """Returns the keys whose rows have come or gone from the commit number `first` on, unless that was undone.
+
+    Each commit has the state after it, and the number of the commit that it has undone.
+    """
+    replaced_by: dict[tuple[Any, ...], int] = {}
+    for number in range(first, len(commits)):
+        state, undone = commits[number]
+        for key in state.keys() ^ commits[number - 1][0].keys():
+            if replaced_by.setdefault(key, number) == undone:
+                del replaced_by[key]
+    return set(replaced_by)
+
+
+def model_undo(
+    commits: list[tuple[State, int | None]], number: int, present: State, width: int
+) -> tuple[State, int, int]:
     """Returns the state after an undo that skips its conflicts, and the numbers of undone and of skipped rows.
 
     It tries the whole undo, leaves out the rows that have broken a constraint, and tries again. `width` is the
     present number of columns in `accounts`.
     """
+    before, after = commits[number - 1][0], commits[number][0]
+    replaced_rows = replaced_keys(commits, number + 1)
+    new_parents = replaced_keys(commits, number) & present.keys()
 
     def parent_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
         position = {"accounts": PARENT, "entries": 0}.get(key[0])
@@ -577,7 +679,7 @@ def model_undo(before: State, after: State, present: State, width: int) -> tuple
             is_inserted_account = key[0] == "accounts" and key not in before
             expected = with_added_columns(after[key], None, width) if is_inserted_account else after[key]
             is_comparable = all(value is not ANY for value in expected)
-            return is_comparable and present[key][: len(expected)] == expected
+            return is_comparable and key not in replaced_rows and present[key][: len(expected)] == expected
         return key not in present and key not in after
 
     before_today = {
@@ -599,6 +701,8 @@ def model_undo(before: State, after: State, present: State, width: int) -> tuple
                 blamed.add(key)
             if parent is not None and parent not in final:
                 blamed.add(parent if parent == parent_of(key, present.get(key)) else key)
+            elif parent in new_parents and parent != parent_of(key, present.get(key)):
+                blamed.add(key)
         if not blamed:
             return final, len(undone), len(changed - undone)
         assert blamed <= undone
@@ -614,8 +718,9 @@ def test_random_histories_agree_with_a_model(
     monkeypatch.setattr(worksheet, "BATCH_ROWS", 3)  # so the rows of a constraint are in different statements
     archive = Archive(str(tmp_path / "archive"))
     _, log = start_log(ledger, archive)
-    history: list[tuple[str, State, State]] = []
+    history: list[tuple[str, int]] = []  # the transactions that may be undone, with their places in `commits`
     present = state_of(ledger)
+    commits: list[tuple[State, int | None]] = [(present, None)]
     added = 0
     for round in range(rounds):
         statements = [*RANDOM_STATEMENTS, CODE_STATEMENT, CODE_STATEMENT] if added else RANDOM_STATEMENTS
@@ -625,14 +730,16 @@ def test_random_histories_agree_with_a_model(
             with suppress(ConstraintViolation):
                 transaction = commit(ledger, *script.split(";"))
                 if (state := state_of(ledger)) != present:
-                    history.append((transaction, present, state))
+                    history.append((transaction, len(commits)))
+                    commits.append((state, None))
                     present = state
         if round % (rounds // len(ADDED_COLUMNS)) == 0:
             commit(ledger, f"ALTER TABLE accounts ADD {ADDED_COLUMNS[added]}")
             added += 1
             present = state_of(ledger)
-        transaction, before, after = history.pop(rng.randrange(len(history)))
-        expected, undone_rows, skipped_rows = model_undo(before, after, present, CODE + added)
+            commits.append((present, None))
+        transaction, number = history.pop(rng.randrange(len(history)))
+        expected, undone_rows, skipped_rows = model_undo(commits, number, present, CODE + added)
         is_archived = rng.random() < 0.3
         if is_archived:
             log.extend()
@@ -645,6 +752,7 @@ def test_random_histories_agree_with_a_model(
                 assert pending.apply(bool(skipped_rows), "tester")[1:] == (undone_rows, skipped_rows)
         present = state_of(ledger)
         assert present == expected
+        commits.append((present, number))
         by_index = ledger.query("SELECT id FROM accounts WHERE name IN ('n1', 'n2', 'n3', 'n4') ORDER BY id")
         named = [key[1] for key, row in present.items() if key[0] == "accounts" and row[1] in ("n1", "n2", "n3", "n4")]
         assert [id for (id,) in by_index] == sorted(named)

@@ -65,19 +65,30 @@ def commit_timestamp(cluster: Cluster, archive: Archive | None, transaction: str
     if status.state != TxnState.EXPIRED:
         raise refusal(f"the transaction {transaction} has committed no change (its state is {status.state})")
     try:
-        if archive and (ts := archived_commit_ts(_inventory(cluster, archive), transaction)):
+        if archive and (ts := archived_commit_ts(inventory_of(cluster, archive), transaction)):
             return ts
     except (BackupError, OSError) as error:
-        raise _unreadable(error) from error
+        raise unreadable(error) from error
     raise NotFound(f"neither the store nor an archive remembers {transaction}: give its commit timestamp instead")
 
 
-def _inventory(cluster: Cluster, archive: Archive) -> Inventory:
+def inventory_of(cluster: Cluster, archive: Archive) -> Inventory:
     return Timeline(archive, dump.cluster_id(cluster)).inventory()
 
 
-def _unreadable(error: Exception) -> Unavailable:
+def unreadable(error: Exception) -> Unavailable:
     return Unavailable(f"the store has forgotten the transaction, and the archive cannot tell it: {error}")
+
+
+def archived_rows(timeline: Timeline, files: list[str], tables: set[int], show: Show) -> Iterator[list[RowVersion]]:
+    """Yields the versions that these files have of the tables' rows, page by page."""
+    count = 0
+    for segment in timeline.read_all(files, Segment):
+        yield [row for row in segment.rows if row.table in tables]
+        row_files = [file for file, ids in segment.row_files.items() if tables.intersection(ids)]
+        for rows in timeline.read_all(row_files, list[RowVersion]):
+            yield [row for row in rows if row.table in tables]
+            show("reading the archive", count := count + len(rows))
 
 
 class ChangeReader:
@@ -93,9 +104,10 @@ class ChangeReader:
         self._worksheet = worksheet
         self._show = show
         self.spans_other_databases = False
+        self.is_archived = False  # the store has forgotten the commit
         self.present = schema.catalog_after({}, dump.read_definitions(cluster, 0, 0)[1])
         self._databases = {database.namespace: database.name for database in cluster.databases("", TIMEOUT_S)}
-        self._tables: dict[int, DefinitionVersion] = {}  # as they were just before the commit
+        self.tables: dict[int, DefinitionVersion] = {}  # as they were just before the commit
         self._changed: dict[int, Table] = {}  # by their old ids
         self._lost: dict[int, SchemaObject] = {}  # the changed tables that its old rows no longer fit, by their ids
 
@@ -105,11 +117,12 @@ class ChangeReader:
             if archive is None:
                 advice = "older ones need an archive, and this host has none (TXSTORE_BACKUPS)"
                 raise SnapshotTooOld(f"the store has forgotten the rows of {time_text(self._ts)}: {advice}")
+            self.is_archived = True
             self._worksheet.clear()
             try:
-                self._read_archive(_inventory(self._cluster, archive))
+                self._read_archive(inventory_of(self._cluster, archive))
             except (BackupError, OSError) as error:
-                raise _unreadable(error) from error
+                raise unreadable(error) from error
         if lost := list(self._lost.values()):
             names = one_line(", ".join(sorted(table.local_name for table in lost)[:MAX_ADVISED_TABLES]))
             subject = f"the table {names} has" if len(lost) == 1 else f"the tables {names} have"
@@ -133,7 +146,7 @@ class ChangeReader:
             for shard in dump.data_shards(cluster):
                 for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, decisions)) if decisions else ():
                     self.spans_other_databases |= any(row.values is not None for row in page.rows)
-                for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, list(self._tables), with_replaced=True)):
+                for page in dump.pages(cluster, VersionScan(shard, ts - 1, ts, list(self.tables), with_replaced=True)):
                     self._worksheet.add(self._changes(zip(page.rows, page.replaced, strict=True)))
                     self._show(READING, count := count + len(page.rows))
             return True
@@ -152,27 +165,17 @@ class ChangeReader:
             [version for version in definitions if version.ts < ts],
             [version for version in definitions if version.ts == ts],
         )
-        for rows in self._archived_rows(timeline, own_files, set(self._tables)):
+        for rows in archived_rows(timeline, own_files, set(self.tables), self._show):
             self._worksheet.add(self._changes((row, None) for row in rows if row.ts == ts))
-        for rows in self._archived_rows(timeline, earlier_files, set(self._worksheet.tables())):
+        for rows in archived_rows(timeline, earlier_files, set(self._worksheet.tables()), self._show):
             self._worksheet.offer_old_versions(
                 (row.table, row.key, row.ts, self._values(row.table, row.values)) for row in rows if row.ts < ts
             )
 
-    def _archived_rows(self, timeline: Timeline, files: list[str], tables: set[int]) -> Iterator[list[RowVersion]]:
-        """Yields the versions that these files have of the tables' rows, page by page."""
-        count = 0
-        for segment in timeline.read_all(files, Segment):
-            yield [row for row in segment.rows if row.table in tables]
-            row_files = [file for file, ids in segment.row_files.items() if tables.intersection(ids)]
-            for rows in timeline.read_all(row_files, list[RowVersion]):
-                yield [row for row in rows if row.table in tables]
-                self._show("reading the archive", count := count + len(rows))
-
     def _take_definitions(self, earlier: Iterable[DefinitionVersion], at_commit: list[DefinitionVersion]) -> None:
         """Notes the tables from before the commit. Raises BadRequest if the commit has changed the schema."""
         catalog = schema.catalog_after({}, earlier)
-        self._tables = {
+        self.tables = {
             id: version
             for id, version in catalog.items()
             if version.object.kind == schema.TABLE and _is_of_user(version.object) and not version.is_staged
@@ -190,7 +193,7 @@ class ChangeReader:
         """
         tables = []
         for version in at_commit:
-            old = self._tables.get(version.object.id)
+            old = self.tables.get(version.object.id)
             if old and (version.is_dropped or version.is_staged or version.object.script != old.object.script):
                 tables.append(old.object)
         # A materialized view that CASCADE has dropped comes back with its table.
@@ -203,10 +206,10 @@ class ChangeReader:
         for version, old_values in versions:
             id = version.table
             if id not in self._changed and id not in self._lost:
-                if table := self._follow(self._tables[id]):
+                if table := self._follow(self.tables[id]):
                     self._changed[id] = table
                 else:
-                    self._lost[id] = self._tables[id].object
+                    self._lost[id] = self.tables[id].object
             if id in self._changed:
                 yield id, RowChange(version.key, self._values(id, old_values), self._values(id, version.values))
 

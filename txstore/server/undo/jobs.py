@@ -13,8 +13,10 @@ from enum import StrEnum
 from uuid import uuid4
 
 import msgspec
+from django.contrib.auth.models import User
 from django.db import connections
 
+from monitoring.viewers import visibility_of
 from txstore.errors import UNDEFINED_TABLE, StoreError, TxnOutcome
 from txstore.server import store
 from txstore.server.models import Via
@@ -124,6 +126,7 @@ def _work(job: Job, by: str, via: Via) -> None:
             open_undo(cluster, configured_archive(), job.transaction, show, LISTED_ROWS) as undo,
         ):
             undo.confirmed_skips = job.confirmed_skips
+            undo.visibility = visibility_of(User.objects.get(username=by))
             try:
                 if job.action == Action.PREVIEW:
                     undo.preview()

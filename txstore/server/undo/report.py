@@ -20,6 +20,7 @@ _REASONS = {
     KeyKind.RIVAL: "its old values conflict with another row under {name}",
     KeyKind.PARENT: "rows of {child} would still refer to it ({name})",
     KeyKind.CHILD: "the row of {parent} that it referred to would be missing ({name})",
+    KeyKind.NEW_PARENT: "another row of {parent} has taken the place of the one that it referred to ({name})",
 }
 
 

@@ -18,11 +18,12 @@ from typing import NamedTuple
 import msgspec
 
 from txstore.client import Cluster, Transaction
-from txstore.errors import UNDEFINED_TABLE, StoreError
+from txstore.errors import UNDEFINED_TABLE, Forbidden, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Result, Statement, StatementContext
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS, ChangedRows, Findings
 from txstore.protocol.versions import DefinitionVersion
+from txstore.protocol.visibility import EVERYTHING
 from txstore.server.backups import configured
 from txstore.server.backups.archive import Archive, time_text
 from txstore.server.backups.jobs import TIMEOUT_S
@@ -30,6 +31,7 @@ from txstore.server.models import Via
 from txstore.server.operations import audit
 from txstore.server.undo import worksheet as worksheets
 from txstore.server.undo.history import ChangeReader, Show, Table, commit_timestamp, refusal
+from txstore.server.undo.replacements import ReplacementFinder
 from txstore.server.undo.report import OTHER_DATABASES, Report, describe_table
 
 DEFAULT_LIMIT = 10
@@ -83,7 +85,8 @@ class Undo:
 
     `report` describes the last judgement of the rows, with up to `limit` rows and conflicts of each table. `show` gets
     the progress. `confirmed_skips` is the number of conflicts that the operator has seen and agreed to skip, or None if
-    nobody was asked. Skipped rows can never be undone, so more conflicts than that stop the undo.
+    nobody was asked. Skipped rows can never be undone, so more conflicts than that stop the undo. The
+    transaction may have changed only databases that `visibility` shows.
     """
 
     def __init__(
@@ -98,6 +101,7 @@ class Undo:
         self.report: Report | None = None
         self.show = show
         self.confirmed_skips: int | None = None
+        self.visibility = EVERYTHING
         self._cluster = cluster
         self._archive = archive
         self._transaction = transaction
@@ -107,6 +111,8 @@ class Undo:
         self._warning = ""
         self._catalog: dict[int, DefinitionVersion] = {}
         self._tables: list[Table] = []
+        self._earlier: dict[int, DefinitionVersion] = {}  # all tables from before the commit
+        self._is_archived = False
 
     def preview(self) -> Report:
         """Returns what an undo would do at present. It takes no locks, and changes nothing."""
@@ -137,7 +143,12 @@ class Undo:
             if error.info.sqlstate != UNDEFINED_TABLE:  # nothing was ever undone
                 raise
         reader = ChangeReader(self._cluster, self._ts, self._worksheet, self.show)
-        self._tables = reader.read(self._archive)
+        tables = reader.read(self._archive)
+        if closed := [table.database for table in tables if not self.visibility.shows(table.database)]:
+            raise Forbidden(f'the transaction has changed the database "{closed[0]}", to which you may not connect')
+        self._tables = tables
+        self._earlier = reader.tables
+        self._is_archived = reader.is_archived
         self._catalog = reader.present
         self._warning = OTHER_DATABASES if reader.spans_other_databases else ""
 
@@ -146,8 +157,9 @@ class Undo:
         self.report = None
         _refuse_repeat(txn.execute(f"{_FIND} FOR UPDATE", [self._ts]))  # a second operator waits here
         txn.execute(_RECORD, [self._ts, txn.id, by])
-        with self._worksheet.calling(_KeepAlive(txn)):
-            report = self._judge(txn.submit)
+        keep_alive = _KeepAlive(txn)
+        with self._worksheet.calling(keep_alive):
+            report = self._judge(txn.submit, keep_alive)
             if not report.undoable:
                 raise refusal("all rows of the transaction conflict with later changes")
             if report.conflicts and not skips_conflicts:
@@ -161,14 +173,24 @@ class Undo:
         self.show("committing", report.undoable)
         return Undone(txn.id, report.undoable, report.conflicts)
 
-    def _judge(self, submit: Callable[[list[Statement]], list[Result]]) -> Report:
-        """Has the nodes judge all rows, and finds the conflicts."""
+    def _judge(
+        self, submit: Callable[[list[Statement]], list[Result]], on_busy: Callable[[], None] = lambda: None
+    ) -> Report:
+        """Has the nodes judge all rows, and finds the conflicts. It calls `on_busy` while it reads later changes."""
+
+        def show(step: str, rows: int) -> None:
+            on_busy()
+            self.show(step, rows)
+
         worksheet = self._worksheet
         worksheet.forget_findings()
         for row_ids, statement in self._statements("looking for conflicts", JUDGE_UNDO, worksheets.ALL):
             (result,) = submit([statement])
             answer = [msgspec.msgpack.decode(encoded, type=Findings) for (encoded,) in result.rows]
             worksheet.add_findings(row_ids, answer)
+        # In a transaction, the rows and their parents are locked by now, so no later commit can replace them.
+        archive = self._archive if self._is_archived else None
+        ReplacementFinder(self._cluster, archive, self._ts, self._earlier, worksheet, show).mark(self._tables)
         worksheet.find_conflicts()
         tables = [describe_table(worksheet, table, self._catalog, self._limit) for table in self._tables]
         self.report = Report(time_text(self._ts), tables, self._warning)

@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from txstore.errors import TooLarge
-from txstore.protocol.undo import Findings, KeyKind, RowChange
+from txstore.protocol.undo import Findings, KeyKind, ParentColumns, RowChange
 
 BATCH_ROWS = 2_000
 BATCH_BYTES = 1 << 20
@@ -31,7 +31,8 @@ Values = list[str | None] | None
 
 # In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`. The row
 # of a conflict has either an `obstacle`, or the delta that was refused in this `round`. `completed` has the images to
-# write, if the table has columns that the transaction never saw.
+# write, if the table has columns that the transaction never saw. `later` has versions of the rows that are
+# watched for a replacement (replacements.py), and a value `is_new` if its `holder` has replaced another.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, UNIQUE (tbl, key));
@@ -39,7 +40,10 @@ CREATE INDEX changes_by_table ON changes (tbl);
 CREATE TABLE deltas (rule, value, kind, row INTEGER, is_gain, PRIMARY KEY (row, rule, kind, is_gain, value))
     WITHOUT ROWID;
 CREATE INDEX deltas_by_value ON deltas (rule, value);
-CREATE TABLE value_counts (rule, value, is_of_children, count, PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
+CREATE TABLE value_counts (rule, value, is_of_children, count, holder, is_new DEFAULT false,
+    PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
+CREATE INDEX value_counts_by_holder ON value_counts (rule, holder) WHERE holder IS NOT NULL;
+CREATE TABLE later (rule, key, ts, state, PRIMARY KEY (rule, key, ts)) WITHOUT ROWID;
 CREATE TABLE completed (row INTEGER PRIMARY KEY, before, after);
 CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, kind);
 CREATE INDEX conflicts_by_round ON conflicts (round)"""
@@ -54,15 +58,23 @@ WITH suspects AS ({{suspects}}), outcomes AS MATERIALIZED (
     SELECT rule, value,
         {_COUNT.format(is_of_children=0)} - sum(kind != {KeyKind.CHILD} AND NOT is_gain) AS holders,
         {_COUNT.format(is_of_children=1)} - sum(kind = {KeyKind.CHILD} AND NOT is_gain) AS children,
-        sum(kind != {KeyKind.CHILD} AND is_gain) AS gains
+        sum(kind != {KeyKind.CHILD} AND is_gain) AS gains,
+        EXISTS (SELECT 1 FROM value_counts WHERE (rule, value) = (suspects.rule, suspects.value) AND is_new) AS is_new
     FROM suspects CROSS JOIN deltas USING (rule, value) WHERE row NOT IN (SELECT row FROM conflicts)
     GROUP BY rule, value)
 INSERT OR IGNORE INTO conflicts
-SELECT row, :round, NULL, rule, kind FROM outcomes CROSS JOIN deltas USING (rule, value) WHERE CASE kind
+SELECT row, :round, NULL, rule, iif(kind = {KeyKind.CHILD} AND holders > 0, {KeyKind.NEW_PARENT}, kind)
+FROM outcomes CROSS JOIN deltas USING (rule, value) WHERE CASE kind
     WHEN {KeyKind.UNIQUE} THEN is_gain AND holders + gains > 1
     WHEN {KeyKind.RIVAL} THEN is_gain AND holders > 0
-    WHEN {KeyKind.CHILD} THEN is_gain AND holders + gains < 1
+    WHEN {KeyKind.CHILD} THEN is_gain AND gains = 0 AND (holders < 1 OR is_new)
     WHEN {KeyKind.PARENT} THEN NOT is_gain AND gains = 0 AND children > 0 END"""
+# This adds a version if its row is a parent in that foreign key, or one that the transaction has left in that table.
+_ADD_LATER = """
+INSERT OR IGNORE INTO later SELECT ?1, ?2, ?3, ?4
+WHERE EXISTS (SELECT 1 FROM value_counts WHERE rule = ?1 AND holder = ?2)
+    OR EXISTS (SELECT 1 FROM changes WHERE tbl = ?1 AND key = ?2 AND after IS NOT NULL)"""
+_REPLACED = "it was deleted later, and another row has taken its key"
 
 _HAS_NO_CONFLICT = "id NOT IN (SELECT row FROM conflicts)"
 _GAINS_UNIQUE = f"EXISTS (SELECT 1 FROM deltas WHERE row = id AND kind = {KeyKind.UNIQUE} AND is_gain)"
@@ -116,6 +128,7 @@ class Worksheet:
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
+        self.parents: dict[int, ParentColumns] = {}  # as in `Findings`
 
     def clear(self) -> None:
         self._db.execute("DELETE FROM changes")
@@ -153,14 +166,16 @@ class Worksheet:
             yield batch
 
     def forget_findings(self) -> None:
-        self._db.executescript(
-            "DELETE FROM deltas; DELETE FROM value_counts; DELETE FROM conflicts; DELETE FROM completed"
-        )
+        self.parents = {}
+        tables = ("deltas", "value_counts", "conflicts", "completed", "later")
+        self._db.executescript("".join([f"DELETE FROM {table};" for table in tables]))
 
     def add_findings(self, ids: list[int], answer: list[Findings]) -> None:
         """Takes the answer of one JUDGE_UNDO, which was about the changes with these ids."""
         counts = Counter[tuple[int, bytes, bool]]()
+        holders: dict[tuple[int, bytes, bool], bytes] = {}
         for findings in answer:
+            self.parents |= findings.parents
             obstacles = ((ids[number], obstacle) for number, obstacle in findings.obstacles.items())
             self._db.executemany("INSERT INTO conflicts (row, round, obstacle) VALUES (?, 0, ?)", obstacles)
             deltas = (
@@ -173,11 +188,43 @@ class Worksheet:
             )
             self._db.executemany("INSERT INTO completed VALUES (?, ?, ?)", completed)
             for value_count in findings.value_counts:
-                counts[value_count.constraint, value_count.value, value_count.kind == KeyKind.CHILD] += (
-                    value_count.count
-                )
-        value_counts = ((*value, count) for value, count in counts.items())
-        self._db.executemany("INSERT OR REPLACE INTO value_counts VALUES (?, ?, ?, ?)", value_counts)
+                value = value_count.constraint, value_count.value, value_count.kind == KeyKind.CHILD
+                counts[value] += value_count.count
+                holders[value] = value_count.holder
+        value_counts = ((*value, count, holders[value] or None) for value, count in counts.items())
+        self._db.executemany("INSERT OR REPLACE INTO value_counts VALUES (?, ?, ?, ?, ?, false)", value_counts)
+
+    def add_later(self, versions: Iterable[tuple[int, bytes, int, Values]]) -> None:
+        """Takes (rule, key, timestamp, state) in any order, and keeps those of the rows on which the undo relies.
+
+        The rule is the id of a foreign key for a parent, and that of its table for a row of the transaction.
+        """
+        self._db.executemany(_ADD_LATER, ((rule, key, ts, _encoded(state)) for rule, key, ts, state in versions))
+
+    def has_later(self, rule: int) -> bool:
+        return self._db.execute("SELECT 1 FROM later WHERE rule = ?", (rule,)).fetchone() is not None
+
+    def add_first_state(self, rule: int, state: Values) -> None:
+        """Gives each row that has later versions this state before them."""
+        insert = "INSERT OR IGNORE INTO later SELECT DISTINCT rule, key, 0, ? FROM later WHERE rule = ?"
+        self._db.execute(insert, (_encoded(state), rule))
+
+    def later(self, rule: int) -> Iterator[tuple[bytes, int, bytes | None]]:
+        """Yields the key, the timestamp and the encoded state of each later version, in this order."""
+        yield from self._db.execute("SELECT key, ts, state FROM later WHERE rule = ? ORDER BY key, ts", (rule,))
+
+    def mark_replaced(self, rule: int, keys: Iterable[bytes]) -> None:
+        """Notes that the rows with these keys are not those that the transaction knew."""
+        if rule in self.parents:
+            sql = "UPDATE value_counts SET is_new = true WHERE rule = ? AND holder = ?"
+        else:
+            sql = f"""INSERT OR IGNORE INTO conflicts (row, round, obstacle)
+                SELECT id, 0, '{_REPLACED}' FROM changes WHERE tbl = ? AND key = ?"""
+        self._db.executemany(sql, ((rule, key) for key in keys))
+
+    def mark_all_parents(self, rule: int) -> None:
+        """Notes that no parent in this foreign key is known to be the one that the transaction knew."""
+        self._db.execute("UPDATE value_counts SET is_new = true WHERE rule = ? AND holder IS NOT NULL", (rule,))
 
     def find_conflicts(self) -> None:
         """Adds the conflicts that follow from all findings together."""
