@@ -583,5 +583,9 @@ class Binder:
         bound.catalog = 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters
         only_session = plan.gathered is not None and plan.gathered.has_effects and not plan.entries
-        bound.description = Description(parameters, reads_catalogs, plan.type_ids, only_session)
+        gathered = plan.gathered
+        may_have_effects = gathered is not None and (
+            gathered.runs_code or gathered.has_effects or gathered.sets_sequences or bool(gathered.sequences)
+        )
+        bound.description = Description(parameters, reads_catalogs, plan.type_ids, only_session, may_have_effects)
         return bound

@@ -5,7 +5,8 @@ describe the schema, the cluster, and the traces of transactions. messages.py wr
 is the node that takes a request, and a timestamp (`ts`) is a value of the cluster's oracle.
 
 A value is an int, float, str, bool, bytes, aware datetime or None. Arrays and JSON also use lists and dicts of values
-(docs/reference/client.md). A row lists values in column order.
+(docs/reference/client.md), and extensions for the numbers that need their digits (json_numbers.py). A row lists
+values in column order.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
 Value = Any
 Params = list[Value] | dict[str, Value]
 
-VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
+VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime, msgspec.msgpack.Ext))
 """A single value has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
 
 MAX_DEPTH = 100  # of lists and dicts in a value
@@ -311,6 +312,7 @@ class Description(msgspec.Struct, array_like=True, frozen=True):
     reads_catalogs: bool
     type_ids: dict[int, int] = {}
     only_changes_session: bool = False  # it has effects (effects.py), and uses no object of a user
+    may_have_effects: bool = False  # it runs code of a user, uses a sequence, or has effects
 
 
 class Result(msgspec.Struct, array_like=True):

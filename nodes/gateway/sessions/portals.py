@@ -85,11 +85,12 @@ class Portal:
         self.rows: ResultSet | None = None
         self.created_at = time.monotonic_ns()
         self.is_uncommitted = True  # its transaction is still open
-        # These two serve a cursor with FOR UPDATE (statements/cursors.py explains its digests). The first is
-        # `Transactions.write_count` when its rows were last known to be current. The second has the settings at its
-        # DECLARE, if its rows have digests.
+        # These three serve a cursor with FOR UPDATE (statements/cursors.py explains its digests). The first is
+        # `Transactions.write_count` when its rows were last known to be current. If its rows have digests, the second
+        # has the settings at its DECLARE, and the third reads only the digests.
         self.write_count = 0
         self.declared_under: tuple[StatementContext, TimeSettings] | None = None
+        self.digest_query: SqlCommand | None = None
 
     @property
     def result(self) -> ResultSet:

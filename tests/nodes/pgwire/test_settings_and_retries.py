@@ -172,6 +172,36 @@ def test_a_locking_cursor_returns_no_outdated_row(holder, write: str) -> None:
         assert raw.send(execute("b"), SYNC)[0] == "E 0A000"
 
 
+@pytest.mark.parametrize(
+    ("query", "is_refused"),
+    [
+        ("SELECT id, charge_bill(id + %s) AS c FROM bills b WHERE NOT done ORDER BY c FOR UPDATE OF b", False),
+        ("SELECT id, nextval('calls') + %s FROM bills ORDER BY id FOR UPDATE", False),
+        ("SELECT id, charge_bill(id + %s) FROM bills ORDER BY id LIMIT 3 FOR UPDATE", True),
+        ("SELECT id, nextval('calls') + %s FROM bills ORDER BY id LIMIT 3 FOR UPDATE", True),
+    ],
+)
+def test_a_locking_cursor_has_its_effects_once(connection: Connection, query: str, is_refused: bool) -> None:
+    connection.execute("""BEGIN; CREATE TABLE bills (id int PRIMARY KEY, done bool); CREATE SEQUENCE calls;
+        INSERT INTO bills VALUES (1, false), (2, false), (3, false); CREATE TABLE charges (bill int);
+        CREATE FUNCTION charge_bill(bill int) RETURNS int LANGUAGE plpgsql
+            AS $$ BEGIN INSERT INTO charges VALUES (bill); RETURN bill; END $$; COMMIT""")
+    try:
+        connection.execute("BEGIN")
+        connection.execute(f"DECLARE c CURSOR FOR {query}", [0])
+        assert connection.execute("FETCH c").fetchone()[0] == 1
+        connection.execute("UPDATE bills SET done = true WHERE id < 3; SAVEPOINT s")
+        if is_refused:
+            assert sqlstate(connection, "FETCH c") == "0A000"
+            connection.execute("ROLLBACK TO s")
+        else:
+            assert [row[0] for row in connection.execute("FETCH ALL c")] == [3]
+        calls = "SELECT count(*) FROM charges" if "charge" in query else "SELECT currval('calls')"
+        assert connection.execute(calls).fetchone() == (3,)
+    finally:
+        connection.execute("ROLLBACK; DROP TABLE bills, charges; DROP SEQUENCE calls; DROP FUNCTION charge_bill")
+
+
 # -- settings and clauses
 
 

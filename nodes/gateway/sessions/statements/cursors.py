@@ -4,8 +4,10 @@ A cursor's position is 0 before its first row, and one more than the number of i
 keeps its first rows, and remembers where its later pages begin. Any other one can only go forward.
 
 A cursor with FOR UPDATE must skip the rows that its own transaction changes before they are fetched. If its query is
-simple enough, it gets a hidden last column with a *digest*, the MD5 of the table's whole row. After a write, the query
-runs again, and a row whose digest is gone has changed (`check_not_stale`).
+simple enough, it gets a hidden last column with a *digest*, the MD5 of the table's whole row. After a write, the
+digests alone are read again, and a row whose digest is gone has changed (`check_not_stale`).
+
+*Invariant*: a query that may have effects, such as a function that writes, runs only once.
 """
 
 from __future__ import annotations
@@ -61,6 +63,13 @@ class CursorDeclaration(NamedTuple):
     query: SqlCommand
 
 
+class DigestQueries(NamedTuple):
+    """A cursor's `query` with a digest of each locked row as one more column, and one that reads `only_digests`."""
+
+    query: SqlCommand
+    only_digests: SqlCommand
+
+
 class FetchDirection(NamedTuple):
     """Says where FETCH or MOVE takes a cursor.
 
@@ -109,7 +118,8 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
     if session.portals.get(name) is not None:
         raise sql_error("42P03", f'cursor "{name}" already exists')
     digested = await _with_digests(session, query) if query.locks_rows else None
-    query = (digested or query).with_casts(await session.user_types.casts(portal.statement.oids))
+    casts = await session.user_types.casts(portal.statement.oids)
+    query = (query if digested is None else digested.query).with_casts(casts)
     statement = PreparedStatement(query, [], source=tokens.command.sql)
     cursor = Portal(statement, portal.params, is_holdable=is_holdable, is_autocommit=portal.is_autocommit)
     cursor.rows = await session.execute(cursor)
@@ -117,12 +127,13 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
     if digested is not None:
         cursor.rows.hide_digests()
         cursor.declared_under = session.settings.context, session.settings.times
+        cursor.digest_query = digested.only_digests.with_casts(casts)
     await session.retain_portal(name, cursor)
     return ResultSet("DECLARE CURSOR")
 
 
-async def _with_digests(session: SqlSession, query: SqlCommand) -> SqlCommand | None:
-    """Returns the query with a digest of each locked row as one more column, or None if digests would not help.
+async def _with_digests(session: SqlSession, query: SqlCommand) -> DigestQueries | None:
+    """Returns the queries for a cursor with digests, or None if digests would not help.
 
     They help only if nothing but a change of that row can take it out of the result.
     """
@@ -138,15 +149,23 @@ async def _with_digests(session: SqlSession, query: SqlCommand) -> SqlCommand | 
         or source is None
         or _OTHER_ROWS.search(source["clauses"])
         or query.literals
+        or "for" not in [words[index] for index in outer_tokens(words) if index > from_index]
     ):
         return None
     if await session.runner.evaluate(_MAY_READ_ROWS, [source["table"]]) != "t":
         return None
-    digest = f", md5(ROW({source['alias'] or source['table']}.*)::text) AS txstore_digest "
-    (digested,) = await session.split(
-        query.sql[: tokens[from_index].start] + digest + query.sql[tokens[from_index].start :]
-    )
-    return digested.replace(start=query.start)
+    digest = f"md5(ROW({source['alias'] or source['table']}.*)::text) AS txstore_digest"
+    sql = query.sql
+    from_at = tokens[from_index].start
+    clauses_at = {
+        words[index]: tokens[index].start for index in reversed(list(outer_tokens(words))) if index > from_index
+    }
+    (digested,) = await session.split(f"{sql[:from_at]}, {digest} {sql[from_at:]}")
+    # PostgreSQL does not run the unused query, but it takes the types of the parameters from there.
+    unused = f"WITH txstore_unused AS ({sql[: clauses_at['for']]}) " if query.count else ""
+    rows_sql = sql[from_at : min(clauses_at["for"], clauses_at.get("order", len(sql)))]
+    (only_digests,) = await session.split(f"{unused}SELECT {digest} {rows_sql}")
+    return DigestQueries(digested.replace(start=query.start), only_digests)
 
 
 async def close(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
@@ -180,8 +199,9 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     """Makes a cursor with FOR UPDATE or FOR SHARE skip the rows that its transaction has changed.
 
     PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
-    has already run, so it runs again after a write, to find the changed rows. Without digests, they cannot be skipped,
-    so this raises NotSupported if a remaining row has changed.
+    has already run, so its digests are read again after a write, to find the changed rows. Without digests, they cannot
+    be skipped. Then the query itself runs again, and this raises NotSupported if a remaining row has changed, or if the
+    query may have effects.
     """
     transactions = session.transactions
     query = cursor.statement.query
@@ -192,17 +212,30 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
         or cursor.write_count == transactions.write_count
     ):
         return
-    current = await session.execute(Portal(cursor.statement, cursor.params))
     # Under other settings or another schema, an unchanged row may get another digest.
     means_the_same = cursor.declared_under == (session.settings.context, session.settings.times)
     may_skip = means_the_same and not transactions.current_block().has_changed_schema
-    unchanged = await _digests_of(session, current) if may_skip else None
+    unchanged = None
+    if may_skip and cursor.digest_query is not None:
+        digests = await session.execute(Portal(PreparedStatement(cursor.digest_query, []), cursor.params))
+        unchanged = await _digests_of(session, digests)
     rows.skip_changed(unchanged)
     rows.on_page()
-    if unchanged is None and not await _contains(session, current, rows):
-        message = "a cursor with FOR UPDATE or FOR SHARE whose remaining rows have changed within its transaction"
-        raise NotSupported(f"{message}: fetch the rows before you change them, or leave out that clause")
+    if unchanged is None:
+        await _refuse_changed_rows(session, cursor)
     cursor.write_count = transactions.write_count
+
+
+async def _refuse_changed_rows(session: SqlSession, cursor: Portal) -> None:
+    """Raises NotSupported unless the cursor's query can run again, and still returns all remaining rows."""
+    what = "a cursor with FOR UPDATE or FOR SHARE"
+    advice = "fetch the rows before you write, or leave out that clause"
+    description = (await session.runner.describe(cursor.statement.query)).description
+    if description is not None and description.may_have_effects:
+        raise NotSupported(f"{what} that calls a function of a user or one with effects, after a write: {advice}")
+    current = await session.execute(Portal(cursor.statement, cursor.params))
+    if not await _contains(session, current, cursor.result):
+        raise NotSupported(f"{what} whose remaining rows have changed within its transaction: {advice}")
 
 
 async def _digests_of(session: SqlSession, rows: ResultSet) -> set[int] | None:
