@@ -17,6 +17,7 @@ _EXPORTS = {
     "client": ["Cluster", "Lock", "Rows", "Transaction"],
     "client.aio": ["AsyncCluster"],
     "client.cancellation": ["Cancelled", "CancelScope"],
+    "protocol.json_numbers": ["JsonFloat"],
     "protocol.leases": ["AsyncLock"],
     "client.transaction": ["AsyncTransaction"],
     "conf": ["get_cluster"],
@@ -71,6 +72,7 @@ if TYPE_CHECKING:
     from txstore.mapreduce.jobs import JobFailed as JobFailed
     from txstore.mapreduce.jobs import map_reduce as map_reduce
     from txstore.problems import problem_response as problem_response
+    from txstore.protocol.json_numbers import JsonFloat as JsonFloat
     from txstore.protocol.leases import AsyncLock as AsyncLock
     from txstore.transactions import current_transaction as current_transaction
     from txstore.transactions import on_commit as on_commit

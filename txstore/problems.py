@@ -13,6 +13,7 @@ from django.http import HttpResponse
 
 from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.protocol import ids
+from txstore.protocol.json_numbers import encode_json
 from txstore.protocol.json_values import time_to_json, untyped_to_json
 
 PROBLEM_JSON = "application/problem+json"
@@ -108,5 +109,5 @@ def problem_response(info: ErrorInfo) -> HttpResponse:
     Use it in a plain Django view: catch a `StoreError`, and return `problem_response(error.info)`.
     """
     body = problem(info)
-    content = msgspec.json.encode(body)
+    content = encode_json(body)
     return HttpResponse(content, status=body["status"], headers=headers(info), content_type=PROBLEM_JSON)

@@ -20,6 +20,8 @@ from itertools import islice
 from operator import itemgetter
 from typing import Any
 
+from msgspec.msgpack import Ext
+
 from nodes.core import trace_events
 from nodes.core.paxos.ballots import node_of
 from nodes.core.trace_events import TraceEvent
@@ -70,7 +72,7 @@ CAUSES = {
 }
 TYPES: dict[type, str] = {
     int: "integer", str: "text", bool: "boolean", float: "number", bytes: "bytes", type(None): "null",
-    list: "list", dict: "object",
+    list: "list", dict: "object", Ext: "number",
 }  # fmt: skip
 
 Event = tuple[int, TraceEvent, bytes, str, Any]  # at_us, step, txn, group, detail

@@ -28,7 +28,7 @@ from msgspec import to_builtins
 
 from txstore.client.connection import Connection, EndOfStream
 from txstore.errors import BadRequest, TooLarge
-from txstore.protocol import ids
+from txstore.protocol import ids, json_numbers
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_CLIENT_BYTES, FrameError, encode_frame
 from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteRequest, FromClient, StatusRequest, ToClient
@@ -48,7 +48,7 @@ GiveUpPolicy = Callable[[str], bool]
 attempt_ids: ContextVar[list[str] | None] = ContextVar("attempt_ids", default=None)
 """If a caller sets a list here, the client appends the id of every attempt to it. Tracing uses this to see retries."""
 
-_codec: Codec[ToClient] = Codec(ToClient)
+_codec: Codec[ToClient] = Codec(ToClient, json_numbers.for_program)
 
 MIN_RESPONSE_BYTES = len(encode_frame(_codec.encode(AttemptStarted(1 << 62, "t" * ids.TEXT_CHARS)))) + 1
 """The final answer to a single attempt has at least this many bytes, which is more than any `AttemptStarted` frame."""

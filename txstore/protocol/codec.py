@@ -6,15 +6,19 @@ and no class names. `frames.py` handles lengths and limits.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from txstore.protocol.frames import FrameError
+from txstore.protocol.json_numbers import JsonFloat, JsonInteger, for_message
 
 
 def _plain(value: Any) -> Any:
-    """Converts a subclass of str, such as Django's SafeString, to a plain string."""
+    """Converts a subclass of str, such as Django's SafeString, to a plain string, and a number with its digits."""
+    if isinstance(value, JsonFloat | JsonInteger):
+        return for_message(value)
     if isinstance(value, str):
         return str.__str__(value)
     raise TypeError(f"a value of type {type(value).__name__} cannot be sent")
@@ -23,13 +27,13 @@ def _plain(value: Any) -> Any:
 class Codec[Message]:
     """Encodes and decodes the messages of one kind of connection. A codec is thread-safe.
 
-    `types` is a Struct, a union of tagged Structs, or a list of those.
+    `types` is a Struct, a union of tagged Structs, or a list of those. `ext_hook` is as in msgspec.
     """
 
     __slots__ = ("_decoder", "encode")
 
-    def __init__(self, types: Any) -> None:
-        self._decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(types)
+    def __init__(self, types: Any, ext_hook: Callable[[int, memoryview], Any] | None = None) -> None:
+        self._decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(types, ext_hook=ext_hook)
         self.encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode  # returns the bytes of a message
 
     def decode(self, data: bytes) -> Message:

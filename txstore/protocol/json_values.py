@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from txstore.protocol.json_numbers import encode_json
 from txstore.protocol.requests import Result, Value
 
 MAX_EXACT = 2**53  # a larger integer becomes a string, because many readers of JSON would round it
@@ -53,7 +54,7 @@ def large_as_text(result: Result) -> Result:
 
     The notices stay outside the text, because the gateway may add more.
     """
-    text = msgspec.json.encode(result_to_json(msgspec.structs.replace(result, notices=[])))
+    text = encode_json(result_to_json(msgspec.structs.replace(result, notices=[])))
     return Result(json=text, next=result.next, notices=result.notices) if len(text) > LARGE_BYTES else result
 
 

@@ -19,6 +19,7 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse
 from nodes.gateway.base.ownership import key_of
 from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TransactionAborted, TxnOutcome
 from txstore.protocol import ids
+from txstore.protocol.json_numbers import for_digest
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     DEFAULT_TIMES,
@@ -82,7 +83,7 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
     except ValueError as error:
         raise BadRequest(f"{error}; nothing happened") from error
     statements = [
-        (statement.sql, statement.params, statement.expect_rows)
+        (statement.sql, for_digest(statement.params), statement.expect_rows)
         for statement in request.statements
         if not statement.is_internal
     ]

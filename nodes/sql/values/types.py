@@ -21,11 +21,13 @@ from datetime import datetime
 from functools import lru_cache, partial
 
 import msgspec
+from msgspec.msgpack import Ext
 
 from nodes.sql import schema
 from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DATE, DOUBLE, INT, NUMERIC, REAL, SMALLINT, TEXT, TIME, UUID
 from nodes.sql.values import arrays, binaries, datetimes, doubles, numerics, semantics
 from txstore.errors import BadRequest, NotSupported
+from txstore.protocol import json_numbers
 from txstore.protocol.requests import Value, are_values
 
 Converter = Callable[[Value], Value]
@@ -53,6 +55,8 @@ NORMALIZED_ARRAYS = {1041: "INET", 1187: "INTERVAL", 3807: "JSONB"}
 BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
 
 _DISPLAY_NAMES = {INT: "integer", schema.VARCHAR: "character varying", schema.TIMESTAMPTZ: "timestamp with time zone"}
+_dumps = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
+_loads = json.JSONDecoder(parse_float=json_numbers.parse_fraction, parse_int=json_numbers.parse_integer).decode
 _SHOWN_BITS = 1_000  # an error does not show a larger integer
 _DATE = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
 
@@ -96,7 +100,11 @@ def _element_of(type: str) -> str:
 
 def _type_error(value: Value, to: str) -> BadRequest:
     is_long = type(value) is int and value.bit_length() > _SHOWN_BITS  # Python refuses to format huge integers
-    shown = "a number of this size" if is_long else f"{value!r:.80}"
+    shown = (
+        "a number of this size"
+        if is_long
+        else f"{json_numbers.text_of(value) if type(value) is Ext else repr(value):.80}"
+    )
     return BadRequest(f"a parameter of type {display_name(to)} does not take {shown}", sqlstate="22P02")
 
 
@@ -122,7 +130,7 @@ def _integers(to: str) -> Converter:
             return value
         if type(value) is str:
             return semantics.text_to_integer(check_text(value), low, high, display_name(to))
-        if type(value) is int:
+        if type(value) is int or (type(value) is Ext and json_numbers.text_of(value).lstrip("-").isdecimal()):
             raise BadRequest(f"{display_name(to)} out of range", sqlstate="22003")
         raise _type_error(value, to)
 
@@ -161,6 +169,14 @@ def _to_float(to: str, value: int | float | str) -> Value:
     return doubles.stored(rounded)
 
 
+def _digits_to_float(to: str, value: Ext) -> Value:
+    """Works like `_to_float` for a number that comes with its digits."""
+    number = float(json_numbers.text_of(value))
+    if math.isinf(number):
+        raise BadRequest(f"{display_name(to)} out of range", sqlstate="22003")
+    return _to_float(to, number)
+
+
 def _from_datetime(value: datetime) -> int:
     if value.tzinfo is None:
         raise _type_error(value, schema.TIMESTAMPTZ)
@@ -179,9 +195,23 @@ def _from_iso(to: str, text: str) -> int:
 
 def _to_json(value: Value) -> Value:
     try:
-        return None if value is None else check_text(json.dumps(value, ensure_ascii=False, allow_nan=False))
+        return None if value is None else check_text(_json_text(value))
     except TypeError, ValueError:
         raise _type_error(value, "JSON") from None
+
+
+def _json_text(value: Value) -> str:
+    """Returns what `json.dumps` does, which cannot write the numbers that come with their digits."""
+    try:
+        return _dumps(value)
+    except TypeError:
+        if type(value) is Ext:
+            return json_numbers.text_of(value)
+        if type(value) is list:
+            return f"[{', '.join(map(_json_text, value))}]"
+        if type(value) is dict:
+            return "{" + ", ".join([f"{_dumps(name)}: {_json_text(item)}" for name, item in value.items()]) + "}"
+        raise
 
 
 def _to_array(element: str, value: Value) -> Value:
@@ -193,12 +223,16 @@ def _to_array(element: str, value: Value) -> Value:
 
 _ENCODERS: dict[str, dict[type, Converter]] = {
     BOOLEAN: {bool: bool},
-    **{name: dict.fromkeys((int, float, str), partial(_to_float, name)) for name in FLOATS},
+    **{
+        name: dict.fromkeys((int, float, str), partial(_to_float, name)) | {Ext: partial(_digits_to_float, name)}
+        for name in FLOATS
+    },
     **{name: {str: partial(_from_iso, name)} for name in (DATE, TIME, schema.TIMESTAMP)},
     NUMERIC: {
         int: lambda value: numerics.stored(numerics.Number(value, 0)),
         float: lambda value: numerics.text_to_numeric(repr(value)),
         str: numerics.text_to_numeric,
+        Ext: lambda value: numerics.text_to_numeric(json_numbers.text_of(value)),
     },
     BYTEA: {bytes: bytes, str: binaries.from_base64},
     UUID: {str: binaries.text_to_uuid},
@@ -227,13 +261,13 @@ def from_text(text: str, to: str) -> Value:
 
 
 def _from_json(text: str) -> Value:
-    """Decodes a JSON result. Returns the text itself if no message can carry the value, which is too deep or has a huge
-    number.
+    """Decodes a JSON result. Returns the text itself if no message can carry the value, which is too deep or has half
+    of a surrogate pair.
     """
     try:
-        value = json.loads(text)
+        value = _loads(text)
         return value if are_values([value]) and msgspec.msgpack.encode(value) else text
-    except RecursionError, ValueError, OverflowError:
+    except RecursionError, ValueError:
         return text
 
 

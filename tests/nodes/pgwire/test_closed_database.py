@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
@@ -11,8 +10,9 @@ import pytest
 
 from tests.support.admin import AdminClient
 from tests.support.rest import ApiClient, post
-from tests.support.sql_server import PASSWORD
+from tests.support.sql_server import HOST, PASSWORD
 from tests.support.waiting import eventually
+from tests.support.web import WebServer
 from txstore.errors import StoreError
 from txstore.protocol.roles import FIRST_USER
 
@@ -25,9 +25,10 @@ def secrets_in(*texts):
 
 @pytest.fixture
 def web(server):
-    server.web.start()
-    yield server.web
-    server.web.stop()
+    web = WebServer(server.cluster, TXSTORE_SERVERS=f"postgresql://{HOST}:{server.port}")
+    web.start()
+    yield web
+    web.stop()
 
 
 def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
@@ -58,7 +59,6 @@ def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
         waiting = pool.submit(waiter.execute, "DELETE FROM keys WHERE id = 'secret_key'")
         eventually(lambda: any(locks.blocker for locks in cluster.running().locks), "the waiter")
         client = cluster.on_behalf_of(user)
-        (sql_server,) = set(re.findall(r"connections/live/\?server=[^\"&]+", browser.get("/admin/connections/")))
 
         def page(path):
             return browser._http.get(f"/admin/{path}").text
@@ -81,7 +81,7 @@ def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
             "list page": lambda: page("transactions/"),
             "trace page": lambda: page(f"transactions/{quote(committed)}/"),
             "running page": lambda: page("running/"),
-            "connections page": lambda: page(sql_server),
+            "connections page": lambda: page(f"connections/live/?server=postgresql://{HOST}:{server.port}"),
             "table page": lambda: page("tables/table/live/?dbname=vault&name=keys"),
             "client's running": lambda: call(client.running),
             "client's definitions": lambda: call(client.definitions),

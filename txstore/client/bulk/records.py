@@ -15,13 +15,13 @@ from typing import IO, Any, NamedTuple
 import msgspec
 
 from txstore.errors import BadRequest, TooLarge
+from txstore.protocol.json_numbers import JsonFloat, encode_json
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 MAX_LINE_BYTES = MAX_MESSAGE_BYTES
 MAX_COLUMNS = 1_000
 
 _FIELD = re.compile(rb'((?:"[^"]*+")++|[^",\r]*+),')  # matches a CSV field and the comma after it
-_encode = msgspec.json.Encoder().encode
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
@@ -122,14 +122,14 @@ def _lines(file: IO[bytes]) -> Iterator[tuple[int, bytes]]:
 def from_dict(line: int, row: Mapping[str, Any]) -> Record:
     """Returns the record of a dict. Raises BadRequest if a value has no form in JSON."""
     try:
-        return Record(line, _decode_object(_encode(_to_json(row))))
+        return Record(line, _decode_object(encode_json(_to_json(row))))
     except (TypeError, ValueError, RecursionError) as error:
         raise parse_error(line, f"no column holds such a value: {error}") from None
 
 
 def _to_json(value: Any) -> Any:
     """Replaces the values that JSON lacks, and that msgspec would not write as PostgreSQL reads them."""
-    if value is None or isinstance(value, str | int):
+    if value is None or isinstance(value, str | int | JsonFloat):
         return value
     if isinstance(value, Mapping):
         return {name: _to_json(item) for name, item in value.items()}

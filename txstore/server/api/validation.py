@@ -9,9 +9,8 @@ import math
 import re
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import nullcontext
-from decimal import Decimal
 from typing import Any, NoReturn
 
 import msgspec
@@ -27,11 +26,10 @@ from rest_framework.request import Request
 
 from txstore.errors import BadRequest, NotFound, TooLarge
 from txstore.once import once
-from txstore.protocol import ids
+from txstore.protocol import ids, json_numbers
 
 LARGE_BODY_BYTES = 64 << 10
 MAX_STRUCTURE_BYTES = 4 << 20  # of a body without the contents of its strings
-EXACT_DIGITS = 15  # a double keeps this many decimal digits
 INVALID = (msgspec.ValidationError, UnicodeError)
 SURROGATE = re.compile(r"[\ud800-\udfff]")
 # Error messages describe the types with these words.
@@ -54,7 +52,7 @@ _fields = once(lambda kind: {field.encode_name: field for field in msgspec.struc
 class StrictJSONParser(BaseParser):
     """Parses the JSON of a request's body for DRF.
 
-    It refuses large bodies, invalid UTF-8, duplicate keys, NaN, infinities, inexact numbers and deep nesting.
+    It refuses large bodies, invalid UTF-8, duplicate keys, NaN, infinities and deep nesting.
     """
 
     media_type = "application/json"
@@ -107,7 +105,7 @@ class JSONRenderer(BaseRenderer):
     charset = None
 
     def render(self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None) -> bytes:
-        return b"" if data is None else msgspec.json.encode(data)
+        return b"" if data is None else json_numbers.encode_json(data)
 
 
 class AlwaysJSON(BaseContentNegotiation):
@@ -256,30 +254,18 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return members
 
 
-def _float(text: str) -> float:
-    """Parses a JSON number with a fraction or an exponent, and refuses one that a double would not keep.
-
-    For example, 0.10000000000000001 passes, because that is how some programs print the double 0.1. But
-    0.12345678901234567890 is refused, because its last digits would be lost silently.
-    """
-    number = float(text)
-    if math.isinf(number):
+def _float(text: str) -> Any:
+    """Parses a JSON number with a fraction or an exponent, and refuses one that is too large for a double."""
+    if math.isinf(float(text)):
         raise BadRequest(f"The number {text[:40]} is out of range.", sqlstate="22003")
-    if len(text) > EXACT_DIGITS and number and Decimal(text) not in _decimal_forms(number):
-        raise BadRequest(f"The number {text[:40]} has too many digits; send a NUMERIC as a string.", sqlstate="22003")
-    return number
+    return json_numbers.parse_fraction(text)
 
 
-def _decimal_forms(number: float) -> Iterator[Decimal]:
-    """Yields the values that programs print for this double: its shortest form, and those with 16 and 17 digits."""
-    return (Decimal(format(number, form)) for form in ("", ".16g", ".17g"))
-
-
-def _integer(text: str) -> int:
+def _integer(text: str) -> Any:
     """Parses a JSON integer, and refuses one of absurd length."""
     if len(text) > 1000:
         raise BadRequest("A number is out of range.", sqlstate="22003")
-    return int(text)
+    return json_numbers.parse_integer(text)
 
 
 def _constant(text: str) -> NoReturn:

@@ -29,7 +29,9 @@ from txstore import errors
 from txstore.atomic.databases import sqlstate
 from txstore.client.cancellation import interruptible
 from txstore.protocol.classifier import is_dml
+from txstore.protocol.json_numbers import encode_json
 from txstore.protocol.json_values import time_to_json, value_to_json
+from txstore.protocol.requests import Value
 
 # These limits apply to each result, because the web server holds it in memory.
 MAX_ROWS = 10_000
@@ -38,8 +40,6 @@ MAX_PREFIX_LENGTH = 10_000  # a statement's kind must show within this many char
 SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
 LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
 BYTEA = 17  # the OID of that type
-
-Value = None | bool | int | float | str
 
 
 def require_dml(sql: str, index: int) -> None:
@@ -136,6 +136,8 @@ def _shut_down(sock: socket.socket) -> None:
 def _to_text(value: Value) -> bytes | None:
     if value is None:
         return None
+    if isinstance(value, msgspec.msgpack.Ext | list | dict):
+        return encode_json(value)
     return (str(value).lower() if isinstance(value, bool) else str(value)).encode()
 
 

@@ -33,6 +33,7 @@ from txstore.atomic.decisions import Branch, DecisionRef, insert
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Conflict, ExpectationFailed, NotFound, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
+from txstore.protocol.json_numbers import for_digest
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import DEFAULT_DATABASE, Reply, Request, Statement, TxnState
 from txstore.server import store
@@ -75,7 +76,7 @@ class RequestBranch:
         self._local = local
         self._indexes = indexes
         self._left_s = left_s
-        self._digest = hashlib.blake2b(msgspec.msgpack.encode(foreign), digest_size=16).hexdigest()
+        self._digest = hashlib.blake2b(msgspec.msgpack.encode(for_digest(foreign)), digest_size=16).hexdigest()
         self._user = user
         # Recovery needs a key to fence, so a request without an Idempotency-Key gets a random one.
         self._key = local.key or str(uuid4())

@@ -4,10 +4,9 @@ import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-import msgspec
-
 from txstore import problems
 from txstore.errors import ErrorInfo
+from txstore.protocol.json_numbers import encode_json
 
 
 class RawResponse(NamedTuple):
@@ -25,7 +24,7 @@ def problem(info: ErrorInfo, retry_after: float = 0) -> RawResponse:
 
 def as_problem(body: dict[str, Any], headers: Mapping[str, str]) -> RawResponse:
     """Returns an error response with the given body and headers."""
-    text = msgspec.json.encode(body)
+    text = encode_json(body)
     base = [(b"content-type", problems.PROBLEM_JSON.encode()), (b"content-length", b"%d" % len(text))]
     extra = [(name.lower().encode(), value.encode()) for name, value in headers.items()]
     return RawResponse(body["status"], base + extra, text)

@@ -27,6 +27,7 @@ from txstore.client.feeds import MIN_POLL_S
 from txstore.errors import BadRequest, StoreError, TooManyRequests
 from txstore.protocol import ids
 from txstore.protocol.feed import Changes, page_to_json
+from txstore.protocol.json_numbers import encode_json
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.api.watches import Watch, watches
@@ -146,7 +147,7 @@ class FeedTail:
         start = time.thread_time()
         page = next(pages)
         if page.position != position:
-            loop.call_soon_threadsafe(self._add, position, ServerSentEvent.of(msgspec.json.encode(page_to_json(page))))
+            loop.call_soon_threadsafe(self._add, position, ServerSentEvent.of(encode_json(page_to_json(page))))
         time.sleep(max(MIN_POLL_S, SLEEP_PER_STREAM_S * self.streams, SLEEP_FACTOR * (time.thread_time() - start)))
         return page.position
 

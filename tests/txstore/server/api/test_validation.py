@@ -37,7 +37,7 @@ def test_a_body_that_is_not_one_json_value_is_refused(api: Any, cluster: FakeClu
 
 @pytest.mark.parametrize(
     "number",
-    [b"1e400", b"-1e999", b"1234567890123456.78", b"1" * 5000, b"9223372036854775808", b"-9223372036854775809"],
+    [b"1e400", b"-1e999", b"1" * 5000],
 )
 def test_a_number_that_no_type_holds_is_out_of_range(api: Any, cluster: FakeCluster, number: bytes) -> None:
     body = b'{"statements": [{"sql": "SELECT $1", "params": [' + number + b"]}]}"
@@ -100,7 +100,6 @@ WRONG_STATEMENT: dict[str, Any] = {
 }
 WRONG_VALUE = {
     "deep list": (statement(params=[json.loads("[" * 101 + "]" * 101)]), "22P02"),
-    "large number in an object": (statement(params={"a": {"b": 1 << 64}}), "22P02"),
     "half a surrogate in a list": (statement(params=[["\ud800"]]), "22P02"),
     "nul in text": (statement(params=["a\0b"]), "22021"),
     "nul in sql": (statement(sql="SELECT '\0'"), "22021"),

@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-import msgspec
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import close_old_connections
 
@@ -19,6 +18,7 @@ from txstore.feeds import changed
 from txstore.feeds.subscription import Subscription
 from txstore.http_client import post_json
 from txstore.protocol.feed import Changes, page_to_json
+from txstore.protocol.json_numbers import encode_json
 
 SECRET = "TXSTORE_FEED_SECRET"
 WEBHOOK_TIMEOUT_S = 30.0
@@ -72,7 +72,7 @@ def _send(subscription: Subscription, page: Changes) -> None:
 
 def _post(subscription: Subscription, url: str, page: Changes) -> None:
     """Posts the page to the webhook, with a signature if there is a secret. Raises OSError if it is not accepted."""
-    body = msgspec.json.encode({"name": subscription.name, "table": subscription.table, **page_to_json(page)})
+    body = encode_json({"name": subscription.name, "table": subscription.table, **page_to_json(page)})
     secret = os.environ.get(SECRET, "").encode()
     headers = {"Txstore-Signature": f"sha256={hmac.digest(secret, body, 'sha256').hex()}"} if secret else {}
     post_json(url, body, WEBHOOK_TIMEOUT_S, headers)

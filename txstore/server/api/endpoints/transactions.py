@@ -289,13 +289,10 @@ def _begin(request: ApiRequest, body: Begin, key: str) -> Begun:
 
 def _check_value(value: Any, which: int | str, statement: int) -> None:
     """Raises BadRequest if a parameter cannot be sent to the store. `which` is its number or its name."""
-    if isinstance(value, int):
-        if not fields.MIN_BIGINT <= value <= fields.MAX_BIGINT:
-            raise BadRequest(f"Parameter {which!r} is out of range.", sqlstate="22003", statement=statement)
-    elif isinstance(value, str):
+    if isinstance(value, str):
         check_text(value, f"Parameter {which!r}", statement)
-    elif value is not None and not isinstance(value, float) and not _is_sendable(value):
-        message = f"Parameter {which!r} nests too deep, or holds a number or a text that no column can."
+    elif value is not None and not isinstance(value, int | float) and not _is_sendable(value):
+        message = f"Parameter {which!r} nests too deep, or holds a text that no column can."
         raise BadRequest(message, sqlstate="22P02", statement=statement)
 
 
