@@ -478,6 +478,26 @@ def check_started(host: Host | None, states: list[ProgramState], was_ready: bool
         raise CannotStart(f"txstore has ended, because {', '.join(failed)} cannot start. The reason is printed above.")
 
 
+class FirstBackup:
+    """Delays the welcome until the local archive has a full backup, so that even the first mistake can be repaired.
+
+    A large backup has taken its snapshot within WAIT_S, and a failing archiver must not hold up the start.
+    """
+
+    WAIT_S = 15.0
+
+    def __init__(self, data_dir: DataDir, is_expected: bool) -> None:
+        self._folder = data_dir.local_backups
+        self._is_expected = is_expected
+        self._deadline = 0.0
+
+    def reason(self) -> str:
+        """Returns what is still awaited, or "". The wait begins with the first call."""
+        self._deadline = self._deadline or time.monotonic() + self.WAIT_S
+        is_missing = self._is_expected and not any(self._folder.glob("*/full/*"))
+        return "the first backup is being made" if is_missing and time.monotonic() < self._deadline else ""
+
+
 class ReadinessReporter:
     """Shows what the cluster is waiting for, and prints the welcome message once it is ready."""
 

@@ -28,7 +28,7 @@ class Command(BaseCommand):
         start = time.monotonic()
         try:
             opened = configured.open_for_writing(bulk.chosen_archive(archive))
-            if warning := configured.key_warning(opened.location):
+            if warning := configured.key_warning(opened.location) if archive else configured.note():
                 self.stderr.write(f"Warning: {warning}.")
             if quota := configured.quota(opened.location):
                 settings.DATA_DIR.require_owner()  # or else the archiver could not read and delete the files

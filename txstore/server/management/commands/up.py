@@ -78,11 +78,14 @@ class Command(BaseCommand):
 
         context = tls.client_context(data_dir, environment, is_local=True)
 
+        first_backup = up.FirstBackup(data_dir, is_expected=configured.is_local(configured.location()))
+
         def not_ready_reason() -> str:
             return (
                 up.joining_reason(data_dir, options.host)
                 or up.not_ready_reason(options.web_port, 2.0, context, options.loopback)
                 or up.sql_not_ready_reason(options.sql_port, options.loopback)
+                or first_backup.reason()
             )
 
         reporter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
