@@ -548,7 +548,7 @@ class EmbeddedDatabase:
         )
         scripts = map(self._adapted, map(self._script, entries))
         insert = _insert_sql(loaded)
-        # The login borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
+        # The loader borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}
         # These tables get an index that depends on more than its table, such as on a function.
         indexed = {entry.depends_on[0] for entry in entries if entry.kind == EntryKind.INDEX and entry.depends_on[1:]}

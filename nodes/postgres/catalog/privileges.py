@@ -1,7 +1,7 @@
 """Builds the statements that give the embedded PostgreSQL its roles, and its objects their owners and privileges.
 
-Workers connect as the *login* `txstore`. It creates all objects, and then hands them over to their owners. It is a
-member of every owner. If an owner has revoked privileges from itself, the login needs a grant of its own, which no
+Workers act as the *loader* `txstore`. It creates all objects, and then hands them over to their owners. It is a
+member of every owner. If an owner has revoked privileges from itself, the loader needs a grant of its own, which no
 entry records and no tool sees.
 """
 
@@ -59,7 +59,7 @@ def database_sql(own: Privileges, is_trial: bool) -> str:
 
 def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -> str:
     """Returns the statements that give a loaded entry its owner and its privileges, or "" if its kind has none. In a
-    database for tools, the login gets no grant of its own.
+    database for tools, the loader gets no grant of its own.
     """
     if entry.kind not in OWNED_KINDS:
         return ""
@@ -67,10 +67,10 @@ def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -
 
 
 def take_back_sql(entry: TableDef, is_indexed: bool) -> str:
-    """Returns the statement that lets the login create an object that depends on this loaded entry, or "".
+    """Returns the statement that lets the loader create an object that depends on this loaded entry, or "".
     `hand_over_sql` undoes it.
 
-    Usually a grant suffices. The login becomes the owner again in two cases. A sequence must have the same owner as the
+    Usually a grant suffices. The loader owns it again in two cases. A sequence must have the same owner as the
     new table that owns it. And a table that `is_indexed` gets a new index, which PostgreSQL builds as the table's
     owner, who may no longer have the privilege for a function in it.
     """
@@ -88,7 +88,7 @@ def _set_sql(entry: TableDef, privileges: str) -> str:
 
 
 def _grant_sql(entry: TableDef) -> str:
-    """Returns the login's own GRANT on an entry whose owner lacks some of its privileges, or else ""."""
+    """Returns the loader's own GRANT on an entry whose owner lacks some of its privileges, or else ""."""
     owner = entry.privileges.owner
     acl = entry.privileges.acl
     if acl is None or entry.kind not in OWNED_KINDS:

@@ -152,7 +152,7 @@ DO $$ DECLARE name text; each record; BEGIN
     CALL txstore_replace('"current_schema"()', 'RETURN (pg_catalog.current_schemas(false))[1]');
     CALL txstore_replace('pg_backend_pid()', $b$RETURN txstore_fact('pid', 'pg_backend_pid')$b$);
     CALL txstore_replace('pg_client_encoding()', $b$RETURN current_setting('client_encoding')$b$);
-    -- A pass computes defaults as the login txstore. These settings come from txstore_set_role.
+    -- A pass computes defaults as the role txstore. These settings come from txstore_set_role.
     FOREACH name IN ARRAY '{current_user, getpgusername}'::text[] LOOP
         CALL txstore_replace(format('%I()', name)::regprocedure, $b$RETURN coalesce(nullif(CURRENT_USER, 'txstore'),
             pg_get_userbyid(nullif(txstore_real_current_setting('txstore.role', true), '')::oid))$b$);

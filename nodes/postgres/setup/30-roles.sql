@@ -9,7 +9,7 @@ CREATE PROCEDURE pg_catalog.txstore_set_roles(version int8, roles jsonb, admin o
     UPDATE txstore_real_pg_shdescription SET description = version
         WHERE CASE WHEN (classoid, objoid) = ('pg_authid'::regclass, loader) THEN description::int8 < version END;
     IF NOT FOUND THEN RETURN; END IF;
-    -- The login must still drop what a deleted role has owned.
+    -- The role txstore must still drop what a deleted role has owned.
     UPDATE pg_auth_members AS m SET member = loader WHERE member = admin
         AND roleid NOT IN (SELECT (r ->> 0)::oid FROM jsonb_array_elements(roles) AS r)
         AND NOT EXISTS (SELECT FROM pg_auth_members WHERE (roleid, member) = (m.roleid, loader));
@@ -197,7 +197,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_extension_id(name text) RETURNS oid STABLE LANGUAGE sql
     RETURN (SELECT oid FROM pg_extension WHERE extname = (parse_ident(name))[1]);
 
--- Until the rollback, no revoked privilege keeps the login from creating an object (ddl/reloading.py).
+-- Until the rollback, no revoked privilege keeps the role txstore from creating an object (ddl/reloading.py).
 CREATE PROCEDURE pg_catalog.txstore_reset_privileges() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     UPDATE pg_class SET relacl = NULL WHERE oid >= 16384 AND relacl IS NOT NULL;
