@@ -114,13 +114,9 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
     is_unconfirmed = True
     with suppress(StoreError):
         if not remote.is_silent:
-            granted = tuple(
-                [
-                    action
-                    for action, permission in PERMISSIONS.items()
-                    if not user.has_perm(permission) and is_admitted(user, action)
-                ]
-            )
+            lacking = [action for action, permission in PERMISSIONS.items() if not user.has_perm(permission)]
+            # One answer of the store covers all actions.
+            granted = tuple([action for action in lacking if is_admitted(user, action, asks=action == lacking[0])])
             is_unconfirmed = False
     # PERMISSIONS lists the actions in this order.
     may_read, may_write, may_hold_locks = [

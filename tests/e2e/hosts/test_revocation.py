@@ -9,6 +9,7 @@ import struct
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from itertools import pairwise
 
 import psycopg
 import pytest
@@ -25,6 +26,18 @@ from txstore.server.pgwire.startup import FRESH_S
 
 OLD = "old-secret"
 NEW = "new-secret"
+
+
+@pytest.fixture(scope="module")
+def server(local_cluster):
+    with SqlServer(local_cluster) as started:
+        yield started
+
+
+@pytest.fixture
+def connection(server):
+    with server.connect() as connected:
+        yield connected
 
 
 @pytest.fixture(scope="module")
@@ -88,8 +101,8 @@ def test_an_idle_session_ends_with_the_last_right_of_its_user(server, remote, us
 
 def test_the_session_that_sets_the_password_stays_and_no_other_takes_it_back(server, remote, user):
     with server.connect(user, password=OLD) as owner, closing(remote.connect(user, password=OLD)) as thief:
-        for password in NEW + "1", NEW:
-            with closing(server.connect(user, password=OLD if password != NEW else NEW + "1")) as other:
+        for former, password in pairwise([OLD, "interim", NEW]):
+            with closing(server.connect(user, password=former)) as other:
                 owner.execute(f"ALTER USER CURRENT_USER PASSWORD '{password}'")
                 with pytest.raises((errors.InsufficientPrivilege, psycopg.OperationalError)):
                     thief.execute("ALTER USER CURRENT_USER PASSWORD 'stolen'")
