@@ -529,16 +529,20 @@ def test_more_definitions_than_a_user_may_change_at_once_are_restored(source: Cl
 
 
 def test_a_restored_table_that_differs_is_reported_and_not_published(
-    source: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    source: Cluster, archive: Archive, command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write_other_rows(cluster, table, batch, context) -> None:
         write_rows(cluster, table, SavedRows(batch.columns, [["2"]]), context)
 
     monkeypatch.setattr(hidden, "write_rows", write_other_rows)
     run(source, "CREATE TABLE notes (id int)", "INSERT INTO notes VALUES (1)")
+    _, log = start_log(source, archive)
     with pytest.raises(BackupError, match="copy differs from the backup"):
-        restore_from(source, back_up(source, tmp_path), Target(table="notes"), "copy")
+        restore_from(source, archive, Target(table="notes"), "copy")
     assert "copy" not in [table.name for table in source.tables()]
+    eventually(lambda: not [obj for obj in source.definitions() if obj.local_name == "copy"], "the hidden table to go")
+    log.extend()
+    assert "Its log has no transaction" in command(source, "--list")
 
 
 def test_retention_keeps_what_its_period_needs_and_a_failed_backup_leaves_nothing(

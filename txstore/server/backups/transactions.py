@@ -17,6 +17,7 @@ from txstore.errors import NotFound, StoreError
 from txstore.protocol import ids
 from txstore.protocol.namespaces import DATABASE_PREFIX, first_name, local_name, namespace_of
 from txstore.protocol.requests import CommitsPage
+from txstore.protocol.restoring import restore_of
 from txstore.protocol.versions import DefinitionVersion
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
@@ -161,8 +162,16 @@ def _table_names(segment: Segment) -> set[str]:
 def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
 
+    # A restore's databases are hidden. The marker that takes the place of a dropped one still has its `sql_name`.
+    hidden = {namespace for namespace, name in segment.databases.items() if restore_of(name)}
+    hidden |= {
+        version.object.namespace
+        for version in segment.definitions
+        if version.object.kind == schema.DATABASE and version.is_staged and restore_of(version.object.sql_name[1:-1])
+    }
+
     def is_shown(name: str) -> bool:
-        return local_name(name) == table or schema.is_users_name(name)
+        return namespace_of(name) not in hidden and (local_name(name) == table or schema.is_users_name(name))
 
     def is_wanted(name: str) -> bool:
         return not table or local_name(name) == table
@@ -180,7 +189,7 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     for version in segment.definitions:
         # DROP DATABASE does not show as a dropped definition, but as one that `is_staged` and has no script.
         is_marker = version.object.kind == "database" and version.is_staged and not version.is_dropped
-        if is_marker and not version.object.script:
+        if is_marker and not version.object.script and version.object.namespace not in hidden:
             defined.setdefault(version.ts, {})[f"the database {database(version.object.namespace)}"] = {True}
         if version.object.kind == schema.TABLE and is_shown(version.object.name):
             defined.setdefault(version.ts, {}).setdefault(version.object.name, set()).add(version.is_dropped)
