@@ -13,8 +13,11 @@ from nodes.gateway.execution.executor import Executor
 from nodes.sql.databases import all_databases, database_def
 from nodes.sql.ddl.grant_changes import grant_changes
 from nodes.sql.privileges import ROLES_ENTRY, Roles
+from nodes.sql.schema import EntryKind, TableDef
 from txstore.protocol import audit
+from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import Origin, Statement
+from txstore.protocol.restoring import restore_of
 from txstore.protocol.roles import FIRST_USER
 
 
@@ -36,7 +39,8 @@ async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
 
     roles = Roles(roles_entry)
     changes = grant_changes(entries, catalog.table_of, roles, lambda namespace: databases().get(namespace, namespace))
-    if not changes:
+    # What a restore does in its hidden databases may never be published. It has an entry of its own.
+    if not changes or _are_hidden(entries, catalog.objects):
         return
     if catalog.table(audit.TABLE) is None:
         request = ddl_request(gateway, [Statement(audit.CREATE_TABLE)], 0, deadline, is_alone=True)
@@ -46,3 +50,11 @@ async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
     now_ms = gateway.host.clock_ms()
     insert = audit.insert_statement(changes, origin, datetime.fromtimestamp(now_ms / 1000, UTC), gateway.host.rng)
     await Executor(gateway, txn.access, 0, deadline).run_with_locks([insert], now_ms * 1000, lambda bounds: None)
+
+
+def _are_hidden(entries: list[TableDef], committed: list[TableDef]) -> bool:
+    """Returns whether all entries are hidden databases, or belong to one."""
+    hidden = [entry for entry in committed if entry.kind == EntryKind.DATABASE and restore_of(entry.short_name)]
+    namespaces = {database_def(database).namespace for database in hidden}
+    names = {database.name for database in hidden}
+    return all(entry.name in names or namespace_of(entry.name) in namespaces for entry in entries)

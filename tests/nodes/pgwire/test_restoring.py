@@ -193,6 +193,9 @@ def test_nobody_finds_a_table_until_it_is_whole(server, admin, client, keeper, t
         with pytest.raises(psycopg.errors.SerializationFailure):
             reader.execute("TABLE orders")
     assert hidden_names(client) == []
+    logged = " ".join(data for (data,) in client.query("SELECT data FROM txstore_system_log"))
+    assert "change privileges of table orders in shop" in logged
+    assert "@restoring" not in logged
     keeper.execute("INSERT INTO orders (customer) VALUES (1)")
     assert keeper.execute("TABLE orders").rowcount == keeper.execute("TABLE audit").rowcount == 3
 
