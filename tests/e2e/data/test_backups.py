@@ -491,6 +491,22 @@ def test_a_full_archive_loses_only_what_has_expired(
         assert archive.timelines()[0].full_backups() == kept
 
 
+def test_the_rows_that_a_table_got_while_it_was_hidden_are_in_later_backups(source: Cluster, archive: Archive) -> None:
+    def back_up_once(step: str, rows: int) -> None:
+        if step == "publishing":
+            dump.back_up(source, archive, JOBS)
+
+    run(source, "CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE RETURN 2 * n", "CREATE TABLE notes (id int)")
+    run(source, "CREATE UNIQUE INDEX ON notes (twice(id))", "INSERT INTO notes VALUES (1), (2)")
+    _, log = start_log(source, archive)
+    for old, new, jobs in (("notes", "logged", JOBS), ("logged", "saved", ParallelJobs(1, back_up_once))):
+        restore_from(source, archive, Target(table=old), new, jobs)
+        log.extend()
+    assert restore_from(source, archive, Target(table="saved"), "last").rows == 2
+    with pytest.raises(ConstraintViolation):
+        source.execute("INSERT INTO last VALUES (2)")
+
+
 def test_a_whole_store_appears_at_once_and_a_failed_restore_can_be_repeated(source: Cluster, tmp_path: Path) -> None:
     def stop(step: str, rows: int) -> None:
         if step == "publishing":
