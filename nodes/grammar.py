@@ -13,6 +13,7 @@ import re
 import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from enum import Enum, auto
 from functools import cache
 from importlib.util import find_spec
@@ -141,6 +142,13 @@ def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
     writes = any(f'{{"{name}":'.encode() in tree for name in _DML_TAGS)
     locks_rows = not writes and b'{"LockingClause":' in tree
     return Syntax(CommandKind.WRITE if writes else CommandKind.READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
+
+
+def tree_of(script: str) -> Node:
+    """Returns the parse tree of any number of statements, which is empty if the grammar refuses one."""
+    with suppress(BadRequest):
+        return _decoded(_parse(script, len(tokenize(script))) or b"{}")
+    return {}
 
 
 def uses_of_names(sql: str, first_words: Sequence[Token], token_count: int) -> list[NameUse]:

@@ -33,6 +33,7 @@ from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
+from nodes.gateway.execution.ddl.conversion import CatalogConverter
 from nodes.gateway.execution.ddl.online import StagedEntrySweeper
 from nodes.gateway.execution.known_statements import KnownStatements
 from nodes.gateway.execution.sequences import SequenceAllocator
@@ -106,6 +107,7 @@ class Gateway(Services):
         self._deadlocks = DeadlockHandler(self, self.interactive, self.requests)
         self._sweeper = StagedEntrySweeper(self)
         self._temp_sweeper = TemporarySweeper(self)
+        self._converter = CatalogConverter(self)
         self._heartbeats = HeartbeatSender(self)
         self.handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
@@ -239,6 +241,7 @@ class Gateway(Services):
         self._deadlines.tick()
         self._sweeper.tick()
         self._temp_sweeper.tick()
+        self._converter.tick()
         self._deadlocks.report()
         self.spool.tick()
         self.table_cache.tick()

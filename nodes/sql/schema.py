@@ -348,6 +348,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     `origin` names its predecessor. A copy that converts nothing also has an `ancestry`. `gaps` lists unused columns in
     a shard's SQLite table, so only that shard's own definition has any (nodes/storage/sqlite/layout.py).
     `defined_in` is the version since which only its privileges have changed, or 0 if its last change did more.
+    An entry `is_old` if a version before 0.6.0 has described it, and it was not converted since (nodes/conversion.py).
     """
 
     id: int
@@ -375,6 +376,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     privileges: Privileges = NO_GRANTS
     ancestry: Ancestry | None = None
     defined_in: int = 0
+    is_old: bool = True
 
     def __hash__(self) -> int:
         """Hashes only the id and the version, which is fast, and works even if the default of a column cannot be

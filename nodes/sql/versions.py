@@ -37,6 +37,7 @@ def schema_object(stored: TableDef) -> SchemaObject:
         shard_by,
         namespace,
         entry.privileges,
+        entry.is_old,
     )
 
 

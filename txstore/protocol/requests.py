@@ -434,6 +434,7 @@ class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
     shard_by: list[str]
     namespace: str = ""  # only a database has this, and the names of its objects begin with it
     privileges: Privileges = NO_GRANTS
+    is_old: bool = True  # a version before 0.6.0 has described it, so its script may need a conversion
 
     @property
     def local_name(self) -> str:

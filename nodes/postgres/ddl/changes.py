@@ -48,6 +48,7 @@ from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.access import check_schema_change
 from nodes.sql.catalog import Catalog, closure
+from nodes.sql.conversion import CONVERT, plan_conversion
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
@@ -112,6 +113,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         """Passes the special kinds of requests to their own planners, and all others to PostgreSQL."""
         if not self.request.statements:
             return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
+        if self.request.statements == [CONVERT]:
+            return plan_conversion(self.request, process.catalogs.whole(self.request.layer))
         if is_system_change(self.request):
             entries = process.catalogs.whole(self.request.layer)
             entries.database = database.entries.database
@@ -274,8 +277,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
         elif database.has_listed_domain or EntryKind.DOMAIN in [obj.kind for obj in objects.values()]:
-            supported = [id for id, obj in before.items() if not obj.unsupported]
-            _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
+            _refuse_domain_constants(database, [id for id in objects if id in before or id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
         old_names = {obj.name for obj in before.values()}

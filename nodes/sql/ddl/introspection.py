@@ -189,7 +189,7 @@ def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
     """Returns an entry with the object's names, script, dependencies and privileges, and with PLACEHOLDER_COLUMNS."""
     return schema.TableDef(
         0, obj.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), obj.kind, obj.short_name,
-        obj.sql_name, obj.script, tuple(obj.dependency_names), detail, privileges=obj.privileges,
+        obj.sql_name, obj.script, tuple(obj.dependency_names), detail, privileges=obj.privileges, is_old=False,
     )  # fmt: skip
 
 

@@ -25,6 +25,7 @@ from txstore.protocol.roles import STATE_TABLE
 from txstore.protocol.versions import DefinitionVersion, RowVersion, SavedRows, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, Inventory, Segment
+from txstore.server.backups.conversion import converted
 from txstore.server.backups.databases import selected_ids
 from txstore.server.backups.jobs import ParallelJobs
 
@@ -90,7 +91,7 @@ def _replay(
             catalog[id] = msgspec.structs.replace(catalog[id], columns=[])
         else:
             db.executemany("INSERT OR REPLACE INTO index_keys VALUES (?, ?, ?)", _keys_by_row(db, id))
-    return {id: catalog[id] for id in sorted(obj.id for obj in objects)}
+    return converted({id: catalog[id] for id in sorted(obj.id for obj in objects)})
 
 
 def _keys_by_row(db: sqlite3.Connection, index: int) -> Iterator[tuple[int, bytes, bytes]]:

@@ -17,7 +17,7 @@ import json
 from typing import Any
 
 from psycopg.errors import Diagnostic
-from psycopg.sql import SQL, Composable, Identifier
+from psycopg.sql import SQL, Composed, Identifier
 
 from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Connection
@@ -66,7 +66,7 @@ _RUN = """SET LOCAL txstore.owner = {owner}; SET LOCAL txstore.commands = {comma
     ANALYZE {runner}"""
 
 
-def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = "") -> Composable:
+def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = "") -> Composed:
     """Returns the statements that run the `commands` and then the `query` as the owner of the relation with this oid.
     Send them through `conn`, in one message.
     """

@@ -1,0 +1,123 @@
+"""Converts the entries that an earlier version has stored, once, as soon as the cluster runs (nodes/conversion.py).
+
+*Invariant*: an entry stays old until its conversion commits, so the next leader of `s0` goes on after a crash.
+"""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.tasks import Task
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.ddl.changer import SchemaChanger, ddl_request
+from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
+from nodes.gateway.execution.multi_step import run_internal_txn
+from nodes.gateway.execution.services import Services
+from nodes.sql.conversion import CONVERT, needs_conversion
+from nodes.sql.databases import all_databases, database_def
+from nodes.sql.privileges import ROLES_ENTRY, Roles
+from nodes.sql.schema import Change, EntryKind, TableDef, quote
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.protocol.lexer import split_statements
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
+
+TIMEOUT_TICKS = 3_600_000 // TICK_MS  # for one batch, which may have to build indexes
+RETRY_TICKS = 1_000 // TICK_MS  # after an outage
+RETRY_FAILED_TICKS = 60_000 // TICK_MS  # after any other error
+
+log = logging.getLogger("txstore.node")
+
+
+class CatalogConverter:
+    """Converts one batch of old entries after the other. It works only on the node that leads `s0`."""
+
+    def __init__(self, gateway: Services) -> None:
+        self._gateway = gateway
+        self._checked_version = -1  # the catalog had no old entry at this version
+        self._is_running = False
+        self._due_at = 0
+
+    def tick(self) -> None:
+        host = self._gateway.host
+        catalog = self._gateway.catalog
+        if self._is_running or catalog.version == self._checked_version or host.now < self._due_at:
+            return
+        if host.leader_of("s0") != host.node:
+            return
+        if any(map(needs_conversion, catalog.objects)):
+            self._is_running = True
+            Task(self._convert_batch(), self._on_ended)
+        else:
+            self._checked_version = catalog.version
+
+    def _on_ended(self, error: StoreError | None) -> None:
+        self._is_running = False
+        if error is not None and error.info.retryable:
+            self._due_at = self._gateway.host.now + RETRY_TICKS
+        elif error is not None:
+            log.warning("some old definitions are not converted yet: %s", error)
+            self._due_at = self._gateway.host.now + RETRY_FAILED_TICKS
+
+    async def _convert_batch(self) -> None:
+        gateway = self._gateway
+        deadline = gateway.host.now + TIMEOUT_TICKS
+        indexes: list[TableDef] = []
+
+        async def change(txn: SchemaTxn, sql: str, context: StatementContext = DEFAULT_CONTEXT) -> Change:
+            statement = Statement(sql, context=context)
+            request = ddl_request(gateway, [statement], gateway.host.clock_ms() * 1000, deadline, is_alone=False)
+            return (await SchemaChanger(txn, request, deadline).run()).planned.change
+
+        async def work(rebuilds: bool, access: LockingAccess) -> None:
+            txn = SchemaTxn(gateway, access, user=0)
+            indexes[:] = filter(self._has_new_keys, (await change(txn, CONVERT)).put)
+            for index in indexes if rebuilds else []:
+                for sql in _rebuilding(txn, index):
+                    await change(txn, sql, self._context_of(txn, index))
+            await txn.publish(deadline)
+
+        try:
+            await run_internal_txn(gateway, 0, deadline, partial(work, True))
+        except (BadRequest, ConstraintViolation, NotSupported, TooLarge) as error:
+            if not indexes:
+                raise
+            await run_internal_txn(gateway, 0, deadline, partial(work, False))
+            for index in indexes:
+                subject = f"the index {index.sql_name} in the database {self._database_of(index)}"
+                log.warning("%s may have wrong keys: drop it, and create it again (%s)", subject, error)
+        await gateway.statements.refresh_catalog(deadline)
+
+    def _has_new_keys(self, converted: TableDef) -> bool:
+        """Returns whether this is an index with a new text. An overload may have computed the keys that it has."""
+        old = self._gateway.catalog.table_of(converted.id)
+        return converted.kind == EntryKind.INDEX and old is not None and old.script != converted.script
+
+    def _context_of(self, txn: SchemaTxn, index: TableDef) -> StatementContext:
+        """Returns the context in which the owner of the index's table would create it."""
+        roles = Roles(self._gateway.catalog.table(ROLES_ENTRY))
+        owner = roles.effective(_table_of(txn, index).privileges).owner
+        return StatementContext(self._database_of(index), role_id=owner, session_role_id=owner, is_definer=True)
+
+    def _database_of(self, entry: TableDef) -> str:
+        """Returns the name of the entry's database, or "" if that is being dropped."""
+        databases = all_databases(self._gateway.catalog.objects)
+        names = {database_def(database).namespace: database.short_name for database in databases}
+        return names.get(namespace_of(entry.name), "")
+
+
+def _table_of(txn: SchemaTxn, index: TableDef) -> TableDef:
+    table = txn.catalog.table(index.depends_on[0])
+    assert table is not None, "the conversion has locked the index's table"
+    return table
+
+
+def _rebuilding(txn: SchemaTxn, index: TableDef) -> list[str]:
+    """Returns the statements that drop an index and create it again."""
+    drop = f"DROP INDEX {index.sql_name}"
+    if index.script.startswith("ALTER TABLE"):
+        drop = f"ALTER TABLE {_table_of(txn, index).sql_name} DROP CONSTRAINT {quote(index.short_name)}"
+    script = index.script
+    return [drop, *[script[tokens[0].start : tokens[-1].end] for tokens in split_statements(script)]]
