@@ -1,16 +1,21 @@
-# Alertmanager reports each alert back to the admin. Add your mail, chat or pager to the receiver.
+# Alertmanager reports each alert back to the admin. Add your mail, chat or pager to the receiver `people`.
 route:
-  receiver: txstore
+  receiver: people
   group_by: [txstore_url]
   group_wait: 5s
   group_interval: 15s
   repeat_interval: 4h
+  routes:
+    - receiver: txstore
+      group_by: ['...']  # Each alert gets its own request, because the web server accepts only 64 KiB.
+      continue: true
+    - receiver: people
 
 receivers:
+  - name: people
   - name: txstore
     webhook_configs:
       - url: http://web:8000/hooks/alertmanager
-        max_alerts: 50  # The web server accepts 64 KiB.
         http_config:
           basic_auth: {username: alertmanager, password_file: /run/secrets/alertmanager-password}
 

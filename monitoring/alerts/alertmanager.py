@@ -4,6 +4,7 @@
 Those from Alertmanager are only shown: they notify nobody, and the verdict on health does not count them.
 """
 
+import hashlib
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 from typing import Annotated, Any, Literal
@@ -23,6 +24,7 @@ ORIGIN = "txstore"
 ALERT_TTL = timedelta(minutes=2)  # Alertmanager resolves an alert that is not sent again within this time.
 RESOLVE_TIMEOUT = timedelta(hours=13)  # Its webhook repeats a firing alert every four hours by default.
 MAX_RECEIVED = 1_000
+TRUNCATED = "AlertsLeftOut"  # the name of the alert that stands for those which the webhook has left out
 
 
 def due(muter: Muter, now: datetime) -> list[Alert]:
@@ -67,10 +69,17 @@ class WebhookAlert(Struct, rename="camel"):
     annotations: dict[str, str] = {}
 
 
-class WebhookPayload(Struct):
-    """The body of Alertmanager's webhook, version 4."""
+class WebhookPayload(Struct, rename="camel"):
+    """The body of Alertmanager's webhook, version 4, which describes one group of alerts.
+
+    `truncated_alerts` counts those that it leaves out because of the webhook's `max_alerts`. `status` is "resolved" if
+    all alerts of the group are.
+    """
 
     alerts: list[WebhookAlert]
+    truncated_alerts: Annotated[int, Meta(ge=0)] = 0
+    group_key: str = ""
+    status: Literal["firing", "resolved"] = "firing"
 
 
 def receive(report: WebhookPayload, now: datetime) -> None:
@@ -80,10 +89,21 @@ def receive(report: WebhookPayload, now: datetime) -> None:
     alerts are deleted first, and then the oldest ones that fire.
     """
     with transaction.atomic():
-        for reported in report.alerts:
+        for reported in [*report.alerts, _left_out(report, now)]:
             if reported.labels.get("origin") != ORIGIN:
                 _store(reported, now)
         _delete_surplus()
+
+
+def _left_out(report: WebhookPayload, now: datetime) -> WebhookAlert:
+    """Returns an alert that fires while the reports of this group leave out alerts that may be firing."""
+    summary = (
+        f"Alertmanager has left out {report.truncated_alerts} alerts of a group, so this list is incomplete and may be"
+        " out of date. See them there, and give its route to txstore `group_by: ['...']`."
+    )
+    fingerprint = hashlib.sha256(report.group_key.encode()).hexdigest()
+    status = report.status if report.truncated_alerts else "resolved"
+    return WebhookAlert(status, fingerprint, now, {"alertname": TRUNCATED}, {"summary": summary})
 
 
 def _delete_surplus() -> None:
@@ -121,7 +141,12 @@ def _text(text: str, length: int) -> str:
 
 
 def resolve_unconfirmed(now: datetime) -> None:
-    """Resolves the alerts that Alertmanager has stopped repeating, because the report of their end may be lost."""
-    for alert in Alert.objects.open().exclude(fingerprint="").filter(changed_at__lt=now - RESOLVE_TIMEOUT):
+    """Resolves the alerts that Alertmanager has stopped repeating, because the report of their end may be lost.
+
+    It resolves none while Alertmanager leaves alerts out, because they may be among those.
+    """
+    received = Alert.objects.open().exclude(fingerprint="")
+    is_incomplete = received.filter(check_name=TRUNCATED, changed_at__gte=now - RESOLVE_TIMEOUT).exists()
+    for alert in () if is_incomplete else received.filter(changed_at__lt=now - RESOLVE_TIMEOUT):
         lifecycle.resolve(alert, "Alertmanager has stopped reporting it", now)
     _delete_surplus()  # Other hosts may have received them.

@@ -4,17 +4,21 @@ The worker calls `run` periodically and after each change of a state. The web se
 missing (health/watchdog.py). news.py decides what is sent, and senders.py by which host.
 
 *Invariants*: a process sends only after it has taken a lease on the receiver's row, which keeps this host's other
-processes out for LEASE. A delivery is marked after it has succeeded, so a crash may repeat it but cannot lose it. A
-receiver that fails does not stop the others.
+processes out, and which it renews while it sends. A delivery is marked after it has succeeded, so a crash may repeat it
+but cannot lose it. A receiver that fails does not stop the others.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from typing import NamedTuple
 
 from django.conf import settings
+from django.db import Error, connections
+from django.utils import timezone
 
 from monitoring import shared_log
 from monitoring.alerts import alertmanager, lifecycle, mail, news, webhooks
@@ -25,6 +29,7 @@ from monitoring.checks.schedule import schedules
 from monitoring.models import Alert, Receiver
 
 LEASE = timedelta(minutes=1)
+RENEW_S = 20.0
 RETRY_S = 5
 RETRY_MAX_S = 60
 
@@ -70,7 +75,7 @@ CHANNELS = {
     "webhook": Channel("NOTIFY_URL", partial(_our_share, webhooks.unsent), webhooks.send),
     # Alertmanager expects repeats, and merges those of all hosts.
     "Alertmanager": Channel("ALERTMANAGER_URL", lambda _, now: alertmanager.due(Muter(now), now), alertmanager.send),
-    "mail": Channel("MAIL_TO", partial(_our_share, mail.unsent), mail.send, mail.GROUP_INTERVAL),
+    mail.RECEIVER: Channel("MAIL_TO", partial(_our_share, mail.unsent), mail.send, mail.GROUP_INTERVAL),
 }
 
 
@@ -90,12 +95,13 @@ def run(now: datetime) -> None:
     for name, channel in configured().items():
         receiver, _ = Receiver.objects.get_or_create(name=name, defaults={"due_at": now})
         due = channel.due(receiver, now)
-        if due and _take_lease(receiver, now):
+        is_waiting = bool(due or receiver.owed)
+        if is_waiting and _take_lease(receiver, now):
             _deliver(receiver, channel, due, now)
             # The next host in line is waiting to hear of it.
             if Alert.undelivered().exists():
                 shared_log.catch_up()
-        elif not due and receiver.failures:  # Another host has delivered it.
+        elif not is_waiting and receiver.failures:  # Another host has delivered it.
             Receiver.objects.filter(name=name).update(failures=0, error="")
 
 
@@ -110,10 +116,34 @@ def _take_lease(receiver: Receiver, now: datetime) -> bool:
     return bool(Receiver.objects.filter(name=receiver.name, due_at=receiver.due_at).update(due_at=now + LEASE))
 
 
+@contextmanager
+def _renewing_lease(receiver: Receiver) -> Iterator[None]:
+    """Renews the lease every RENEW_S during the block, because a mail server may take minutes to answer."""
+    has_ended = threading.Event()
+
+    def renew() -> None:
+        while not has_ended.wait(RENEW_S):
+            try:
+                Receiver.objects.filter(name=receiver.name).update(due_at=timezone.now() + LEASE)
+            except Error as error:
+                logger.warning("alerts may be sent twice, because a lease was not renewed: %s", error)
+            finally:
+                connections.close_all()
+
+    thread = threading.Thread(target=renew, name="renews a lease", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+
+
 def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Alert], now: datetime) -> None:
     """Sends what is due, and replaces the lease with the time of the next delivery or retry."""
     try:
-        channel.send(due, now)
+        with _renewing_lease(receiver):
+            channel.send(due, now)
     except webhooks.DeliveryError as error:
         logger.warning("alerts were not delivered, and will be sent again: %s", error)
         receiver.failures = receiver.failures + 1

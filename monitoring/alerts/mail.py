@@ -1,18 +1,23 @@
-"""Mails the news of alerts (news.py), and repeats a firing alert after REPEAT_INTERVAL unless it is acknowledged."""
+"""Mails the news of alerts (news.py), and repeats a firing alert after REPEAT_INTERVAL unless it is acknowledged.
 
-from collections.abc import Sequence
+An alert counts as mailed once the server has accepted it for one address. It is then *owed* to those that were refused.
+They get it with the next attempt, as it is by then, and the others do not get it again.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
 from django.conf import settings
-from django.core.mail import send_mail
 
-from monitoring.alerts import news
+from monitoring.alerts import news, smtp
 from monitoring.alerts.catalog import links
 from monitoring.alerts.muting import Muter
 from monitoring.alerts.news import News, Recipient
 from monitoring.alerts.webhooks import DeliveryError
-from monitoring.models import Alert, AlertState
+from monitoring.models import Alert, AlertState, Receiver
 
+RECEIVER = "mail"  # the name of its row
 GROUP_WAIT = timedelta(seconds=10)  # A mail waits this long, so that the alerts of one fault share it.
 GROUP_INTERVAL = timedelta(minutes=1)  # the least time between two mails of a host, which dispatch.py enforces
 REPEAT_INTERVAL = timedelta(hours=4)
@@ -40,17 +45,48 @@ def _needs_reminder(alert: Alert, now: datetime) -> bool:
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
-    """Sends one mail about the alerts, and marks them as mailed. Raises DeliveryError."""
+    """Mails the alerts and what is owed, and marks them as mailed. Raises DeliveryError if any address is refused."""
+    receiver = Receiver.objects.filter(name=RECEIVER)
+    owed = receiver.values_list("owed", flat=True).first() or {}
+    missed = {address: _still_of_interest(owed.get(address, []), now) for address in settings.MAIL_TO}
+    due = {address: tuple(dict.fromkeys([*alerts, *earlier])) for address, earlier in missed.items()}
+    refused = _deliver(due)
+    is_mailed = refused.keys() != due.keys()
+    left = due if is_mailed else missed
+    receiver.update(owed={address: [alert.pk for alert in left[address]] for address in refused if left[address]})
+    if is_mailed:
+        Recipient.MAIL.record(alerts, now)
+    if refused:
+        reasons = "; ".join(f"{address}: {reason}" for address, reason in refused.items())
+        raise DeliveryError(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail for {reasons}")
+
+
+def _still_of_interest(ids: Sequence[int], now: datetime) -> list[Alert]:
+    return news.in_order(Alert.objects.filter(pk__in=ids).exclude(resolved_at__lt=now - news.MAX_AGE))
+
+
+def _deliver(due: Mapping[str, tuple[Alert, ...]]) -> dict[str, str]:
+    """Sends each address its alerts, in one mail for all that get the same. Returns the reasons of the refused ones."""
+    addresses = defaultdict[tuple[Alert, ...], list[str]](list)
+    for address, alerts in due.items():
+        if alerts:
+            addresses[alerts].append(address)
+    refused: dict[str, str] = {}
+    for alerts, recipients in addresses.items():
+        refused |= smtp.deliver(_subject(alerts), _body(alerts), recipients)
+    return refused
+
+
+def _subject(alerts: Sequence[Alert]) -> str:
     more = f" (and {len(alerts) - 1} more)" if len(alerts) > 1 else ""
-    subject = " ".join(f"[txstore] {alerts[0].status.upper()} {alerts[0]}{more}".split())
+    return " ".join(f"[txstore] {alerts[0].status.upper()} {alerts[0]}{more}".split())
+
+
+def _body(alerts: Sequence[Alert]) -> str:
     body = "\n\n".join([*map(_paragraph, alerts[:MAX_LISTED]), f"All alerts: {settings.PUBLIC_URL}/admin/alerts/\n"])
     if settings.HOST_NODE:
         body += f"The host of n{settings.HOST_NODE} has sent this mail.\n"
-    try:
-        send_mail(subject, body, None, settings.MAIL_TO)
-    except OSError as error:  # The errors of smtplib are among them.
-        raise DeliveryError(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
-    Recipient.MAIL.record(alerts, now)
+    return body
 
 
 def _paragraph(alert: Alert) -> str:

@@ -10,6 +10,7 @@ import logging
 import threading
 import time
 import uuid
+from collections.abc import Callable
 
 from django.db import DatabaseError, InterfaceError, close_old_connections, transaction
 from django.utils import timezone
@@ -22,6 +23,7 @@ from monitoring.models import Alert, Heartbeat, this_host
 
 POLL_INTERVAL_S = 2.0
 HEARTBEAT_INTERVAL_S = 5.0
+NOTIFY_WAIT_S = 15.0
 
 logger = logging.getLogger(__name__)
 _written_at: dict[str, float] = {}
@@ -53,16 +55,33 @@ def start() -> None:
 
 def _run() -> None:
     while True:
-        try:
-            poll()
-            notify()
-        except (DatabaseError, InterfaceError) as error:
-            logger.warning("the worker and beat cannot be monitored: %s", str(error).strip())
-        except Exception:
-            logger.exception("the worker and beat cannot be monitored")
-        finally:
-            close_old_connections()
+        _logging_errors(poll)
+        _logging_errors(_notify_aside)
         time.sleep(POLL_INTERVAL_S)
+
+
+def _logging_errors(step: Callable[[], None]) -> None:
+    try:
+        step()
+    except (DatabaseError, InterfaceError) as error:
+        logger.warning("the worker and beat cannot be monitored: %s", str(error).strip())
+    except Exception:
+        logger.exception("the worker and beat cannot be monitored")
+    finally:
+        close_old_connections()
+
+
+def _notify_aside() -> None:
+    """Notifies in another thread, and waits only briefly for it, because a mail server may take minutes."""
+    if _is_worker_in_doubt():
+        thread = threading.Thread(target=_logging_errors, args=[notify], name="notifies", daemon=True)
+        thread.start()
+        thread.join(NOTIFY_WAIT_S)
+
+
+def _is_worker_in_doubt() -> bool:
+    has_alert = Alert.objects.internal().open().filter(check_name=WATCHDOG, host=this_host()).exists()
+    return has_alert or any(is_bad(subject_state.state) for subject_state in record.load_states(WATCHDOG).values())
 
 
 def poll() -> None:
@@ -82,10 +101,9 @@ def poll() -> None:
 
 def notify() -> None:
     """Sends the notifications while the worker may be unable to."""
-    watched = record.load_states(WATCHDOG)
-    has_alert = Alert.objects.internal().open().filter(check_name=WATCHDOG, host=this_host()).exists()
-    if has_alert or any(is_bad(subject_state.state) for subject_state in watched.values()):
-        # `poll` records only changes of state, but another host or a restore may have changed the alerts too.
-        with transaction.atomic():
-            lifecycle.update(WATCHDOG, watched, timezone.now())
-        dispatch.run(timezone.now())
+    if not _is_worker_in_doubt():
+        return
+    # `poll` records only changes of state, but another host or a restore may have changed the alerts too.
+    with transaction.atomic():
+        lifecycle.update(WATCHDOG, record.load_states(WATCHDOG), timezone.now())
+    dispatch.run(timezone.now())

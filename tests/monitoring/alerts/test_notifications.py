@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django_celery_beat.models import PeriodicTask
 
 from monitoring import collect, tasks
-from monitoring.alerts import dispatch, lifecycle, mail, news, senders
+from monitoring.alerts import dispatch, lifecycle, mail, news, senders, smtp
 from monitoring.checks.base import StatusPoll
 from monitoring.health import overall, watchdog
 from monitoring.models import RELAPSE_WINDOW, Alert, Receiver, Silence
@@ -265,8 +265,8 @@ def test_a_receiver_that_fails_is_tried_again_and_stops_no_other(harness, mails,
 
 
 def test_two_processes_send_one_mail(harness, mails, monkeypatch):
-    send = mail.send_mail
-    monkeypatch.setattr(mail, "send_mail", lambda *arguments: (dispatch.run(harness.now), send(*arguments)))
+    send = smtp.deliver
+    monkeypatch.setattr(smtp, "deliver", lambda *arguments: (dispatch.run(harness.now), send(*arguments))[1])
     harness.record_runs("disk_space", n2="fail")
     harness.wait(10)
     assert len(mails) == 1

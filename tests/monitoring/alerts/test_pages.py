@@ -40,9 +40,9 @@ def page(harness) -> str:
 def report(harness, client, settings):
     settings.ALERTMANAGER_PASSWORD = PASSWORD
 
-    def post(password: str = PASSWORD, **changes: object) -> int:
+    def post(password: str = PASSWORD, left_out: int = 0, **changes: object) -> int:
         headers = {"Authorization": "Basic " + b64encode(f"alertmanager:{password}".encode()).decode()}
-        body = {"alerts": [REPORTED | changes]}
+        body = {"alerts": [REPORTED | changes], "truncatedAlerts": left_out, "groupKey": "{}:{}"}
         return client.post("/hooks/alertmanager", body, "application/json", headers=headers).status_code
 
     return post
@@ -101,6 +101,18 @@ def test_reported_alerts_are_bounded_in_number_and_time(report, harness, monkeyp
         report(fingerprint=fingerprint)
     harness.wait(14 * 3_600)
     assert list(Alert.objects.values_list("fingerprint", "state")) == [("c", "resolved"), ("b", "resolved")]
+
+
+def test_alerts_that_a_report_leaves_out_are_counted_and_do_not_end(report, harness, admin_client):
+    report(fingerprint="a")
+    for _ in range(4):
+        assert report(fingerprint="b", left_out=7) == 204
+        harness.wait(4 * 3_600)
+    assert Alert.objects.open().count() == 3
+    assert "has left out 7 alerts" in admin_client.get(LIST).text
+    report(fingerprint="b")
+    harness.wait(0)
+    assert [alert.fingerprint for alert in Alert.objects.open()] == ["b"]
 
 
 def test_the_exported_rules_follow_the_admin(db):

@@ -29,7 +29,7 @@ MIN_PASSWORD_LENGTH = 20
 MIN_BACKUP_KEY_LENGTH = 32
 BACKUPS_OFF = "off"  # as the value of TXSTORE_BACKUPS
 NO_KEY = "none"  # as the value of TXSTORE_BACKUP_KEY
-CONNECT_S = 5  # the timeout for Redis and the mail server
+CONNECT_S = 5  # the timeout for Redis
 SQLITE_BUSY_TIMEOUT_S = 20
 SQL_PORT = 5433
 MAX_SUBJECT_LENGTH = 80  # a server's address becomes the subject of a health check, which has this limit
@@ -226,7 +226,7 @@ def mail(environment: Mapping[str, str]) -> dict[str, Any]:
             raise ImproperlyConfigured(f"{name} contains {address!r}, which is not a mail address.") from error
     config = Env.email_url_config(url)
     config["EMAIL_PORT"] = config["EMAIL_PORT"] or SMTP_PORTS[urlsplit(url).scheme]
-    return {**config, "EMAIL_TIMEOUT": CONNECT_S, "DEFAULT_FROM_EMAIL": sender, "MAIL_TO": recipients}
+    return {**config, "DEFAULT_FROM_EMAIL": sender, "MAIL_TO": recipients}
 
 
 def _http_url(name: str, url: str) -> str:
