@@ -15,7 +15,7 @@ WORKERS := 3
 PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durations=10
 
 # `make test` needs none of these packages. libfaketime sets wrong clocks, and systemd checks the unit.
-SYSTEM_PACKAGES := chromium-headless-shell fonts-dejavu-core libfaketime prometheus nginx-light haproxy systemd
+SYSTEM_PACKAGES := chromium-headless-shell fonts-dejavu-core libfaketime prometheus nginx-light haproxy pgbouncer systemd
 # These compile the nodes, and run the peer of the benchmarks.
 BENCH_PACKAGES := gcc libc6-dev postgresql-15
 CONTAINER_PACKAGES := podman runc netavark aardvark-dns iptables debootstrap

@@ -38,10 +38,11 @@ def _as_user() -> list[str]:
 class PostgresServer:
     """One server with data of its own; `settings` are `name=value`. `address` is its connection string.
 
-    `binaries` is the directory of its programs, and `log` has the lines that it has logged so far.
+    `binaries` is the directory of its programs, and `log` has the lines that it has logged so far. With `copy_of`, its
+    data are a base backup of that running server.
     """
 
-    def __init__(self, *settings: str, binaries: Path = BINARIES) -> None:
+    def __init__(self, *settings: str, binaries: Path = BINARIES, copy_of: PostgresServer | None = None) -> None:
         self.binaries = binaries
         self.log: list[str] = []
         self.directory = Path(tempfile.mkdtemp(prefix="txstore-postgres-"))
@@ -51,6 +52,8 @@ class PostgresServer:
         self.address = f"host=127.0.0.1 port={port} user=postgres dbname=postgres"
         data = self.directory / "data"
         initdb = [binaries / "initdb", "-D", data, "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-N"]
+        if copy_of is not None:
+            initdb = [binaries / "pg_basebackup", "-D", data, "-d", copy_of.address, "--checkpoint=fast", "--no-sync"]
         options = [f"port={port}", "listen_addresses=127.0.0.1", f"unix_socket_directories={self.directory}",
                    "log_min_messages=log", "log_checkpoints=off", *settings]  # fmt: skip
         self._command = [binaries / "postgres", "-D", data, *(part for option in options for part in ("-c", option))]

@@ -59,8 +59,6 @@ class BackendBranch:
         with connection.cursor() as cursor:
             cursor.execute("SHOW txstore.transaction")
             (self._id,) = cursor.fetchone()
-        if not self._id:  # it has neither written nor locked anything
-            self._atomic.close()
 
     def check_single_transaction(self, scope: TxnScope) -> None:
         """Raises RuntimeError if the block has also used `current_transaction()`."""
@@ -80,6 +78,9 @@ class BackendBranch:
             txn.submit([Statement(*decisions.insert(branches), is_internal=True)])
         self._atomic.close()
         return DecisionRef(self._id)
+
+    def close(self) -> None:
+        self._atomic.close()
 
     def rollback(self) -> None:
         if connections[self._alias].in_atomic_block:

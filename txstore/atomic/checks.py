@@ -97,7 +97,7 @@ def find_problems(
 def _advice(name: str) -> str:
     """Says who will end the prepared transaction with this name."""
     if name.startswith(GID_PREFIX):
-        return "txstore ends it as soon as a majority of its nodes answers"
+        return "txstore ends it as soon as a majority of its nodes and the transaction's other databases answer"
     return "its program, or you, must end it with COMMIT PREPARED or ROLLBACK PREPARED"
 
 

@@ -2,14 +2,19 @@
 
     step                                                    a crash after it leaves         resolution
     1. the function runs, in a transaction of each database open transactions               PostgreSQL rolls them back
-    2. PREPARE TRANSACTION in each that was written         branches without a decision     recovery rolls them back
+    2. PREPARE TRANSACTION in each that takes part          branches without a decision     recovery rolls them back
     3. a transaction of the store inserts the decision      branches that are decided       recovery commits them
     4. COMMIT PREPARED in each of them                      a decision that nobody needs    recovery deletes it
-    5. the functions of `transaction.on_commit` run         functions that have not run     lost, as with `atomic`
+    5. the other databases commit, and `on_commit` runs     notifications, unrun functions  lost, as with `atomic`
 
 A *branch* is the part of the transaction in one database. The *decision* has a row for each branch (decisions.py), and
-*recovery* finishes what a dead process has left (recovery.py). Databases that were only read commit before step 2. If
-only one database was written, and the store has no work of its own, that database commits without steps 2 to 4.
+*recovery* finishes what a dead process has left (recovery.py). A database *takes part* if the transaction has written
+or explicitly locked something there. If only one does, and the store has no work of its own, or if nothing was written
+at all, steps 2 to 4 are left out. The other databases commit last, so that an abort also undoes their NOTIFY or SET.
+
+Whoever gets a lock next must see all that was written under it. So the branches commit in the order of their explicit
+locks (`commands.Locks`), and among equals the one that was used first commits last. If there are such locks, each
+branch names its predecessor, and recovery keeps that order too.
 
 *Invariants*: no prepared branch is committed before step 3, and none is rolled back once step 3 has committed. If the
 outcome of step 3 is unknown, the branches stay prepared, and recovery settles them.
@@ -18,9 +23,10 @@ outcome of step 3 is unknown, the branches stay prepared, and recovery settles t
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from itertools import pairwise
 from threading import get_ident
 from typing import Any, NamedTuple, Protocol
 
@@ -28,6 +34,7 @@ from django.db import DatabaseError, Error, connections, transaction
 
 from txstore.atomic import commands, decisions, group_commit, recovery
 from txstore.atomic.backend import BackendBranch
+from txstore.atomic.commands import Effects
 from txstore.atomic.databases import check_can_participate, is_backend, is_within_test, sqlstate
 from txstore.atomic.decisions import Branch, DecisionRef
 from txstore.atomic.recovery import CommittedBranch, cleanup_queue
@@ -84,6 +91,9 @@ class StoreBranch(Protocol):
     def rollback(self) -> None:
         """Rolls back the store's work."""
 
+    def close(self) -> None:
+        """Ends a transaction of the store that had no work to commit. The databases have committed by then."""
+
 
 class ClientBranch:
     """The `StoreBranch` for work that is done through `txstore.transactions.current_transaction()`."""
@@ -111,6 +121,9 @@ class ClientBranch:
 
     def rollback(self) -> None:
         self._scope.rollback()
+
+    def close(self) -> None:
+        """Does nothing, because any transaction that has begun counts as work."""
 
 
 class _OpenBlock(NamedTuple):
@@ -228,40 +241,38 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
         check_can_participate(alias, "distributed_atomic")
     recovery.watch()  # start it first, because the block may wait for rows that a dead process has locked
     branches = list[Branch]()
+    is_deciding = False
     try:
         with ExitStack() as transactions:
             # Each database gets its own stack, so that its atomic block can end before the others.
             stacks = {alias: transactions.enter_context(ExitStack()) for alias in aliases}
             for alias in aliases:
                 stacks[alias].enter_context(transaction.atomic(alias))
-            with track_statements(aliases, retry.label):
+            with track_statements(aliases, retry.label) as tracker:
                 with activate(scope):
                     yield
-                needs_rollback = any(transaction.get_rollback(alias) for alias in aliases)
-                written = [
-                    alias for alias in aliases if not needs_rollback and commands.has_written(connections[alias])
-                ]
-            # If Django has marked one database for rollback, as after a caught error, all roll back.
-            if needs_rollback:
-                for alias in aliases:
-                    transaction.set_rollback(True, alias)
-                store.rollback()
-                scope.commit_hooks.clear()
-                return
+                # If Django has marked one database for rollback, as after a caught error, all roll back.
+                if any(transaction.get_rollback(alias) for alias in aliases):
+                    _mark_for_rollback(aliases)
+                    store.rollback()
+                    scope.commit_hooks.clear()
+                    return
+                effects = _in_commit_order([*tracker.used, *aliases], store)
             hooks = _take_hooks(aliases)
-            for alias in stacks.keys() - written:
-                stacks[alias].close()  # readers commit first, so their failure still aborts all writes
-            # A single writer needs no PREPARE, and commits when its atomic block ends. After a PREPARE, the session has
-            # no transaction left for that block to commit. The store counts as a writer if it has work of its own.
-            if len(written) + store.participates > 1:
-                _prepare(written, store, branches)
+            _prepare(_to_prepare(effects, store), store, branches)
+            for branch in branches:
+                stacks[branch.alias].close()  # after its PREPARE, the session has no transaction left to commit
+            is_deciding = True
+            if branches or store.participates:
+                if not _decide(branches, store):
+                    _mark_for_rollback(aliases)  # a repeated request must not notify again
+                retry.is_committed = True
+            _commit_unprepared([*(stacks[alias].close for alias in effects), store.close], retry)
     except BaseException:
-        _finish(branches, decision=None)
-        store.rollback()
+        if not is_deciding:
+            _finish(branches, decision=None)
+            store.rollback()
         raise
-    if branches or store.participates:
-        _decide(branches, store)
-    retry.is_committed = True
     _open.set(None)  # a hook may begin a new transaction, and must not join this one
     # Step 5: Django runs the hooks of all databases as if they belonged to the first.
     first = connections[aliases[0]]
@@ -272,18 +283,43 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
         raise RuntimeError(f"the transaction is committed; what was to follow failed: {error}") from error
 
 
-def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch]) -> None:
+def _in_commit_order(aliases: Sequence[str], store: StoreBranch) -> dict[str, Effects]:
+    """Checks the deferred constraints. Returns the effects in each database that was used, in the order of the commits.
+
+    `aliases` are in the order of their first use, and may be repeated.
+    """
+    used = [alias for alias in reversed(dict.fromkeys(aliases)) if commands.is_used(connections[alias])]
+    if len(used) == 1 and not store.participates:  # it simply commits, whatever it has done
+        commands.check_constraints(connections[used[0]])
+        return {used[0]: Effects()}
+    effects = {alias: commands.effects(connections[alias]) for alias in used}
+    return dict(sorted(effects.items(), key=lambda item: (not item[1].has_written, item[1].locks)))
+
+
+def _to_prepare(effects: Mapping[str, Effects], store: StoreBranch) -> dict[str, Effects]:
+    """Returns the databases that need two-phase commit. The store counts as a writer if it has work of its own."""
+    taking_part = {alias: done for alias, done in effects.items() if done.has_written or done.locks}
+    is_written = store.participates or any(done.has_written for done in effects.values())
+    return taking_part if is_written and len(taking_part) + store.participates > 1 else {}
+
+
+def _prepare(effects: Mapping[str, Effects], store: StoreBranch, branches: list[Branch]) -> None:
     """Prepares the transaction in each of these databases (step 2). Raises BadRequest if one has no free slot.
 
-    It adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens.
+    It adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens. In the
+    end they have the order of `effects`.
     """
+    if not effects:
+        return
     prefix = decisions.prefix(library_cluster())
-    user = decisions.user(library_cluster())
-    for alias in sorted(aliases):  # snapshot.py locks in the same order
+    order = list(effects)
+    rows = {alias: decisions.new_row(decisions.user(library_cluster())) for alias in order}
+    is_ordered = any(done.locks for done in effects.values())
+    after = {alias: rows[before][1] for before, alias in pairwise(order) if is_ordered}
+    for alias in sorted(order):  # snapshot.py locks in the same order
         connection = connections[alias]
-        branches.append(
-            Branch(prefix, store.key, decisions.new_row(user), alias, commands.identity(connection), decisions.now())
-        )
+        database = effects[alias].database
+        branches.append(Branch(prefix, store.key, rows[alias], alias, database, decisions.now(), after.get(alias)))
         try:
             commands.prepare(connection, branches[-1].name)
         except DatabaseError as error:
@@ -293,6 +329,28 @@ def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch])
                 f"the database {alias} has no free slot for a prepared transaction; nothing happened. Set"
                 " `max_prepared_transactions = 100` or more in its postgresql.conf, and restart it"
             ) from error
+    branches.sort(key=lambda branch: order.index(branch.alias))
+
+
+def _commit_unprepared(commits: Sequence[Callable[[], None]], retry: RetryState) -> None:
+    """Ends the transactions that were not prepared. Only the first can have written, and only if there is no decision.
+
+    Once anything has committed, a failure is only logged, because the caller would take it for an abort.
+    """
+    for commit in commits:
+        try:
+            commit()
+        except Error as error:
+            if not retry.is_committed:
+                raise
+            logger.warning("the transaction is committed, but a database that it has not written failed: %s", error)
+        retry.is_committed = True
+
+
+def _mark_for_rollback(aliases: Sequence[str]) -> None:
+    for alias in aliases:
+        if connections[alias].in_atomic_block:
+            transaction.set_rollback(True, alias)
 
 
 def _take_hooks(aliases: Sequence[str]) -> list[Any]:
@@ -304,8 +362,8 @@ def _take_hooks(aliases: Sequence[str]) -> list[Any]:
     return hooks
 
 
-def _decide(branches: Sequence[Branch], store: StoreBranch) -> None:
-    """Records the decision and finishes the branches (steps 3 and 4)."""
+def _decide(branches: Sequence[Branch], store: StoreBranch) -> DecisionRef | None:
+    """Records the decision and finishes the branches (steps 3 and 4). Returns the result of the store's `commit`."""
     try:
         decision = store.commit(branches)
     except (StoreError, DatabaseError) as error:
@@ -319,17 +377,22 @@ def _decide(branches: Sequence[Branch], store: StoreBranch) -> None:
             store.rollback()
         raise
     _finish(branches, decision)
+    return decision
 
 
 def _finish(branches: Sequence[Branch], decision: DecisionRef | None) -> None:
     """Commits the branches if they are decided, or else rolls them back. Recovery takes over where that fails."""
     command = "COMMIT" if decision else "ROLLBACK"
+    has_failed = False
     for branch in branches:
+        if has_failed and decision and branch.after is not None:
+            return  # its locks must stay until recovery has committed its predecessor
         try:
             is_done = commands.finish(connections[branch.alias], command, branch.name)
         except Error as error:
             logger.warning("recovery will do the %s of %s in %s: %s", command, branch.name, branch.alias, error)
             connections[branch.alias].close()
+            has_failed = True
             continue
         if is_done and decision:
             cleanup_queue.append(CommittedBranch(branch.row, decision, branch.alias, branch.prepared, decisions.now()))

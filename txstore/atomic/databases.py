@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from django.db import Error, connections
 
-# This query returns a unique id of the database, which is the same for all programs that use it.
-IDENTITY = """SELECT system_identifier || '/' || oid FROM pg_control_system(), pg_database
-    WHERE datname = current_database()"""
+# This expression names the database and the present run of its server, as `SYSTEM/OID/START`. It is the same for all
+# programs, whatever address they use. Servers that began as copies of each other differ only in their start time.
+IDENTITY = """concat_ws('/', (pg_control_system()).system_identifier,
+    (SELECT oid FROM pg_database WHERE datname = current_database()),
+    (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint)"""
 REGISTERED = "registered."  # the alias prefix of databases that an admin has registered (txstore/server/databases)
 
 

@@ -2,7 +2,7 @@
 
 A *branch* is the part of a transaction in one database. One transaction of the store inserts all rows of a decision.
 From then on, every branch must be committed. A row stays while its database holds the branch, so a database may be down
-for days.
+for days. If recovery cannot prove that the branch has committed, the row stays forever as a *kept decision*.
 
 Recovery forbids a decision that has not arrived. It *fences* the key of the store's transaction, which aborts that
 transaction unless it has committed. If there is no key, it inserts an *abort record* under the primary key of the
@@ -37,7 +37,8 @@ from txstore.protocol.workload import TxnSearch
 GID_PREFIX = "txstore:"  # begins the names of txstore's prepared transactions
 EXPIRES = timedelta(minutes=10)
 ABORT_MARKER = "veto"  # an abort record has this in the column `database`
-NEVER = datetime(9999, 1, 1, tzinfo=UTC)  # when an abort record expires
+KEPT_MARKER = "kept"  # and a kept decision has this
+NEVER = datetime(9999, 1, 1, tzinfo=UTC)  # when these two expire
 PAGE = 500  # the most rows that `older_than` returns
 DELETE_BATCH_SIZE = 64
 
@@ -50,8 +51,8 @@ class Branch(NamedTuple):
 
     `prefix` begins the names of all branches of this cluster. `key` can fence the store's transaction; it is "" if that
     transaction only inserts the decision. `row` is the primary key of the branch's row in the decision. `alias` is this
-    program's name for the database, whereas `database` is the same text for all programs that use it. `prepared` is the
-    time when its PREPARE began.
+    program's name for the database, and `database` is its identity (databases.py). `prepared` is the time when its
+    PREPARE began. `after` is the number of the row whose branch must commit before this one, if there is one.
     """
 
     prefix: str
@@ -60,14 +61,23 @@ class Branch(NamedTuple):
     alias: str
     database: str
     prepared: datetime
+    after: int | None = None
 
     @property
     def name(self) -> str:
         """Returns the name of the prepared transaction, as pg_prepared_xacts shows it: `txstore:CLUSTER:KEY:ID:NUMBER`.
 
-        Recovery finds the key and the row in this name (`parse`).
+        `>AFTER` may follow. Recovery finds all that it needs in this name (`parse`, `predecessor`).
         """
-        return f"{self.prefix}{self.key}:{self.row[0]}:{self.row[1]}"
+        after = "" if self.after is None else f">{self.after}"
+        return f"{self.prefix}{self.key}:{self.row[0]}:{self.row[1]}{after}"
+
+
+class Location(NamedTuple):
+    """Says where a branch was prepared: the identity of the database (databases.py), and the program's name for it."""
+
+    database: str
+    name: str
 
 
 class DecisionRef(NamedTuple):
@@ -82,7 +92,7 @@ class DecisionRef(NamedTuple):
 
 def is_branch(name: str, prefix: str) -> bool:
     """Returns whether a prepared transaction belongs to this cluster. Such a name needs no quoting."""
-    return re.fullmatch(rf"{prefix}[a-z0-9-]*:[a-z0-9-]+:[0-9]{{1,10}}", name) is not None
+    return re.fullmatch(rf"{prefix}[a-z0-9-]*:[a-z0-9-]+:[0-9]{{1,10}}(>[0-9]{{1,10}})?", name) is not None
 
 
 def is_inherited(name: str, prefix: str) -> bool:
@@ -99,8 +109,14 @@ def is_inherited(name: str, prefix: str) -> bool:
 
 def parse(name: str) -> tuple[str, DecisionKey]:
     """Returns the key and the row in the name of a branch."""
-    _, key, id, number = name.rsplit(":", 3)
+    _, key, id, number = name.partition(">")[0].rsplit(":", 3)
     return key, (id, int(number))
+
+
+def predecessor(name: str) -> DecisionKey | None:
+    """Returns the row of the branch that must commit before the branch with this name, if there is one."""
+    after = name.partition(">")[2]
+    return (parse(name)[1][0], int(after)) if after else None
 
 
 @lru_cache(maxsize=1)
@@ -166,10 +182,21 @@ def record_abort(cluster: Cluster, row: DecisionKey, alias: str) -> None:
             raise
 
 
+def find(cluster: Cluster, row: DecisionKey) -> Location | None:
+    """Returns where the row's branch was prepared. For an abort record or a kept decision, `database` is the marker."""
+    return next((Location(*found) for found in cluster.query(library_sql.DECISION_FIND, list(row))), None)
+
+
 def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
     """Returns whether the row exists and is no abort record, so that its branch must be committed."""
-    rows = cluster.query(library_sql.DECISION_FIND, list(row))
-    return any(database != ABORT_MARKER for (database,) in rows)
+    found = find(cluster, row)
+    return found is not None and found.database != ABORT_MARKER
+
+
+def unfinished_in(cluster: Cluster, row: DecisionKey) -> str:
+    """Returns the name of the database that may still have to commit this row's branch, or "" if it has done so."""
+    found = find(cluster, row)
+    return "" if found is None or found.database in (ABORT_MARKER, KEPT_MARKER) else found.name
 
 
 def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
@@ -182,10 +209,20 @@ def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
     return ""
 
 
-def older_than(cluster: Cluster, age: timedelta, database: str) -> set[DecisionKey]:
-    """Returns the keys of up to PAGE rows of a database that are older than `age`, and that this program may delete."""
-    params = [database, now() - age, f"{decision_prefix(user(cluster))}%", PAGE]
-    return {(id, number) for id, number in cluster.query(library_sql.DECISION_OLD, params)}
+def older_than(cluster: Cluster, age: timedelta, location: Location) -> dict[DecisionKey, Location]:
+    """Returns up to PAGE rows that are older than `age` and that this program may change, each with its location.
+
+    They are those of this run of the database, and those with the same name that differ only in the server's run.
+    """
+    any_run = f"{location.database.rpartition('/')[0]}%"
+    params = [location.database, any_run, location.name, now() - age, f"{decision_prefix(user(cluster))}%", PAGE]
+    return {(id, number): Location(*found) for id, number, *found in cluster.query(library_sql.DECISION_OLD, params)}
+
+
+def keep(cluster: Cluster, row: DecisionKey, alias: str) -> None:
+    """Replaces a decision's row with a kept decision, which commits the branch wherever that may still appear."""
+    kept = (library_sql.decision_insert(1), [*row, KEPT_MARKER, name_of(alias), now(), NEVER])
+    cluster.execute_many([(library_sql.decision_delete(1), list(row)), kept])
 
 
 def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:

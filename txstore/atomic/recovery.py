@@ -8,7 +8,11 @@ can arrive, so the branch is committed if its decision exists, and rolled back o
 but slower than GRACE_S learns that its transaction did not happen.
 
 The process that commits a branch also deletes its decision. If it dies first, recovery does: it reads the decisions and
-then the branches. A branch is prepared before it is decided, so one that is missing by then has been committed.
+then the branches. A branch is prepared before it is decided, so one that is missing by then has been committed. That
+holds only for the run of the server in which it was prepared. Any other run may be a copy, while the original still
+holds the branch. So if recovery commits or misses a branch there, it keeps the decision (decisions.py).
+
+A branch whose name has a predecessor holds locks for it (coordinator.py), and is committed only after it.
 
 A cluster that has lost its majority is rebuilt by `recover` (docs/how-to/lost-majority.md). A branch from before that
 is committed if its decision exists, and is otherwise left to an operator. Rolling it back would be unsafe, because the
@@ -30,13 +34,13 @@ import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from django.conf import settings
-from django.db import Error, connections
+from django.db import Error, connections, transaction
 
 from txstore.atomic import commands, deadlocks, decisions, group_commit
 from txstore.atomic.databases import IDENTITY, name_of, postgresql_aliases
@@ -56,9 +60,10 @@ GRACE_S = 2.5
 FOREIGN_S = 60.0  # older prepared transactions of other programs are reported, because they block writers and vacuum
 ROUND_S = 1.0
 ROUNDS_PER_GC = 15  # old decisions are deleted once in this many rounds, on average
-PRIMARY_IDENTITY = f"{IDENTITY} AND NOT pg_is_in_recovery()"  # returns no row on a standby
-# PostgreSQL lets only the owner or a superuser finish a prepared transaction; `is_ours` checks that.
-PREPARED = """SELECT gid, prepared, extract(epoch FROM clock_timestamp() - prepared)::float8,
+PRIMARY_IDENTITY = f"SELECT {IDENTITY} WHERE NOT pg_is_in_recovery()"  # returns no row on a standby
+# PostgreSQL lets only the owner or a superuser finish a prepared transaction; `is_ours` checks that. The time is a
+# number, because psycopg cannot read a timestamp in every DateStyle.
+PREPARED = """SELECT gid, extract(epoch FROM prepared), extract(epoch FROM clock_timestamp() - prepared)::float8,
         owner = current_user OR (SELECT rolsuper FROM pg_roles WHERE rolname = current_user) AS is_ours
     FROM pg_prepared_xacts WHERE database = current_database() AND NOT pg_is_in_recovery()"""
 _threads: dict[str, threading.Thread] = {}  # by name
@@ -70,7 +75,7 @@ class CommittedBranch(NamedTuple):
     """A branch that its database has committed, so that its row of the decision can be deleted.
 
     `prepared` and `at` are the times of its PREPARE and its commit, for the trace of the transaction `decided`. `by` is
-    "by recovery", or "" if the program committed it.
+    "by recovery", or "" if the program committed it. The row stays if it `is_kept`.
     """
 
     row: decisions.DecisionKey
@@ -79,6 +84,7 @@ class CommittedBranch(NamedTuple):
     prepared: datetime
     at: datetime
     by: str = ""
+    is_kept: bool = False
 
 
 cleanup_queue: deque[CommittedBranch] = deque()
@@ -102,7 +108,7 @@ def clean_up() -> None:
     for start in range(0, len(waiting), CLEANUP_BATCH_SIZE):
         branches = waiting[start : start + CLEANUP_BATCH_SIZE]
         annotations = defaultdict[int, list[Any]](list)
-        decisions.delete(library_cluster(), [branch.row for branch in branches])
+        decisions.delete(library_cluster(), [branch.row for branch in branches if not branch.is_kept])
         for branch in branches:
             txn_id, position = branch.decided
             # Several decisions may share a transaction. Its trace shows the second one's database as "billing (2)".
@@ -168,30 +174,27 @@ def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
     store = library_cluster()
     counts = Counter[str]()
     foreign = dict[str, datetime]()
-    with connections[alias].cursor() as cursor:
-        cursor.execute(PREPARED)
-        prepared = cursor.fetchall()
-        prefix = decisions.prefix(store) if prepared else ""
-        for name, since, age_s, is_ours in prepared:
-            if is_ours and decisions.is_inherited(name, prefix):
-                # The branch is from before the cluster was rebuilt. Its decision may be lost, so it is never rolled
-                # back.
-                if decisions.is_commit(store, decisions.parse(name)[1]):
-                    counts["COMMIT"] += commands.finish(connections[alias], "COMMIT", name)
-                else:
-                    foreign[name] = since
-            elif not is_ours or not decisions.may_settle(store, name):
-                if age_s > FOREIGN_S:
-                    foreign[name] = since
-            elif age_s > grace_s:
-                counts[_settle(store, alias, name, since)] += 1
+    prepared = _prepared(alias)
+    prefix = decisions.prefix(store) if prepared else ""
+    for name, since, age_s, is_ours in prepared:
+        if is_ours and decisions.is_inherited(name, prefix):
+            # The branch is from before the cluster was rebuilt. Its decision may be lost, so it is never rolled back.
+            if decisions.is_commit(store, decisions.parse(name)[1]):
+                counts["COMMIT"] += commands.finish(connections[alias], "COMMIT", name)
+            else:
+                foreign[name] = since
+        elif not is_ours or not decisions.may_settle(store, name):
+            if age_s > FOREIGN_S:
+                foreign[name] = since
+        elif age_s > grace_s:
+            counts[_settle(store, alias, name, since)] += 1
     return RecoveryResult(counts["COMMIT"], counts["ROLLBACK"], foreign)
 
 
 def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     """Makes the outcome of one branch final, and then finishes the branch. `since` is when it was prepared.
 
-    Returns "COMMIT" or "ROLLBACK", or "" if the outcome is not final yet or another process was quicker.
+    Returns "COMMIT" or "ROLLBACK", or "" if the branch must wait or another process was quicker.
     """
     key, row = decisions.parse(name)
     status = store.on_behalf_of(decision_owner(row[0])).fence(key) if key else None
@@ -204,32 +207,76 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     ):  # the store no longer accepts an expired id
         return ""
     command = "COMMIT" if decisions.is_commit(store, row) else "ROLLBACK"
+    if command == "COMMIT" and not _settle_predecessor(store, name):
+        return ""
     if not commands.finish(connections[alias], command, name):
         return ""
     if command == "COMMIT":
         # This id is only for the trace. If the key was an idempotency key, `status.transaction` has committed under it.
         txn_id = (status.transaction or status.id) if status else decisions.transaction_of(store, row)
         decided = decisions.DecisionRef(txn_id)
-        cleanup_queue.append(CommittedBranch(row, decided, alias, since, decisions.now(), "by recovery"))
+        is_kept = decisions.find(store, row) not in (None, _location(alias))
+        if is_kept:
+            decisions.keep(store, row, alias)
+        cleanup_queue.append(CommittedBranch(row, decided, alias, since, decisions.now(), "by recovery", is_kept))
     return command
 
 
-def delete_decisions(alias: str) -> None:
-    """Deletes the decisions that dead processes left behind for this database's committed branches."""
-    store = library_cluster()
+def _settle_predecessor(store: Cluster, name: str) -> bool:
+    """Tries to commit the branch that must commit before this one. Returns whether none is left to wait for."""
+    row = decisions.predecessor(name)
+    if row is None:
+        return True
+    database = decisions.unfinished_in(store, row)
+    for alias in postgresql_aliases():
+        if name_of(alias) == database:
+            with suppress(Error):  # that database's own round reports it
+                if branch := _branches(alias).get(row):
+                    _settle(store, alias, *branch)
+                clean_up()
+                delete_decisions(alias)
+    return not decisions.unfinished_in(store, row)
+
+
+def _branches(alias: str) -> dict[decisions.DecisionKey, tuple[str, datetime]]:
+    """Returns the name of each branch of this cluster in the database, and when it was prepared, by its row."""
+    prefix = decisions.prefix(library_cluster())
+    return {
+        decisions.parse(name)[1]: (name, since)
+        for name, since, *_ in _prepared(alias)
+        if decisions.is_branch(name, prefix) or decisions.is_inherited(name, prefix)
+    }
+
+
+def _prepared(alias: str) -> list[tuple[str, datetime, float, bool]]:
+    """Returns each prepared transaction's name, its time, its age in seconds, and whether this user may finish it."""
+    with connections[alias].cursor() as cursor:
+        cursor.execute(PREPARED)
+        return [(name, datetime.fromtimestamp(float(at_s), UTC), *rest) for name, at_s, *rest in cursor.fetchall()]
+
+
+def _location(alias: str) -> decisions.Location | None:
+    """Returns what a decision says about a branch that is prepared in this database now, or None for a standby."""
     with connections[alias].cursor() as cursor:
         cursor.execute(PRIMARY_IDENTITY)
-        for (database,) in cursor.fetchall():
-            prefix = decisions.prefix(store)
-            # The decisions must be read before the branches (see the module docstring).
-            decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
-            cursor.execute(PREPARED)
-            prepared = {
-                decisions.parse(name)[1]
-                for name, *_ in cursor.fetchall()
-                if decisions.is_branch(name, prefix) or decisions.is_inherited(name, prefix)
-            }
-            decisions.delete(store, decided - prepared)
+        return next((decisions.Location(database, name_of(alias)) for (database,) in cursor.fetchall()), None)
+
+
+def delete_decisions(alias: str) -> None:
+    """Deletes or keeps the decisions that dead processes left behind for this database's committed branches."""
+    store = library_cluster()
+    decisions.prefix(store)  # creates the table
+    # The transaction makes a pooler ask the same server both times.
+    with transaction.atomic(alias):
+        if (location := _location(alias)) is None:
+            return
+        # The decisions must be read before the branches (see the module docstring).
+        decided = decisions.older_than(store, timedelta(seconds=GRACE_S), location)
+        missing = decided.keys() - _branches(alias).keys()
+    committed = {row for row in missing if decided[row] == location}
+    decisions.delete(store, committed)
+    for row in missing - committed:
+        decisions.keep(store, row, alias)
 
 
 def watch(**_: Any) -> None:
@@ -282,7 +329,7 @@ def _recover_forever(alias: str) -> None:
         except Exception:
             logger.exception("prepared transactions in %s cannot be settled", alias)
         finally:
-            connections[alias].close()
+            connections.close_all()
         # A warning that lasts for many rounds is logged once.
         for warning in set(warnings) - logged:
             logger.warning(warning)
@@ -292,7 +339,8 @@ def _recover_forever(alias: str) -> None:
 
 def _schedule(alias: str) -> SharedSchedule:
     """Returns the schedule shared by all processes that use this database with the same cluster and credential."""
-    database_key = [connections[alias].settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER")]
+    config = connections[alias].settings_dict
+    database_key = [*(config[name] for name in ("HOST", "PORT", "NAME", "USER")), config["OPTIONS"].get("service")]
     cluster_key = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "TXSTORE_SECRET", "STORE_CLIENT")]
     return SharedSchedule(repr([*database_key, *cluster_key]), ROUND_S / 2)
 

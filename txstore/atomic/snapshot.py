@@ -7,6 +7,10 @@ transaction in each database, which preserves that moment, and releases the lock
 
 New commits wait meanwhile. If a running commit takes long, for example because its process died, the reader lets them
 pass and retries with a longer timeout.
+
+The reader's lock belongs to its session, because it must outlast the transaction that takes it: that one has its
+snapshot from before the wait. A pooler in transaction mode gives a session to another client whenever no transaction
+is open. So one is open from the lock to its release, and each is chained to the next.
 """
 
 from __future__ import annotations
@@ -17,15 +21,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
 from django.db import Error, OperationalError, connections, transaction
+from psycopg.pq import TransactionStatus
 
-from txstore.atomic.databases import check_can_participate, is_within_test, sqlstate
+from txstore.atomic.databases import IDENTITY, check_can_participate, is_within_test, sqlstate
 
 LOCK = int.from_bytes(b"txstore")  # the key of the advisory lock
 LOCK_SHARED = f"pg_advisory_xact_lock_shared({LOCK})"
-# Both commands form one transaction. The timeout ends with it, whereas the lock belongs to the session and stays.
 LOCK_EXCLUSIVE = f"SET LOCAL lock_timeout = {{}}; SELECT pg_advisory_lock({LOCK})"
+CHAIN = "COMMIT AND CHAIN"  # also ends a transaction that has failed
 # The SELECT takes the snapshot.
-BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
+BEGIN = f"{CHAIN}; SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
 UNLOCK = f"SELECT pg_advisory_unlock({LOCK})"
 LOCK_TIMEOUT = "55P03"  # a sqlstate
 # These are the first and the longest lock timeout of a reader. New commits may have to wait that long.
@@ -36,46 +41,25 @@ TIMEOUT_S = 10.0
 
 @contextmanager
 def consistent_snapshot(aliases: Sequence[str]) -> Iterator[None]:
-    """Opens a read-only transaction in each database. All of them see the same moment."""
+    """Opens a read-only transaction in each database. All of them see the same moment.
+
+    Raises OperationalError after TIMEOUT_S.
+    """
     if all(map(is_within_test, aliases)):
         yield  # the test's changes are visible only in its own open transactions
         return
     for alias in aliases:
         check_can_participate(alias, "distributed_snapshot")
-    with ExitStack() as transactions:
-        with ExitStack() as locks:
-            _lock(_distinct_databases(aliases), locks)
-            for alias in aliases:
-                transactions.enter_context(transaction.atomic(alias))
-                with connections[alias].cursor() as cursor:
-                    cursor.execute(BEGIN)
-                    cursor.nextset()
-                    if cursor.fetchone()[0]:  # a standby lags, and does not see the primary's advisory locks
-                        raise RuntimeError(
-                            f"the database {alias} is a standby, so it cannot share a snapshot with other databases"
-                        )
-        yield
-
-
-def _distinct_databases(aliases: Sequence[str]) -> list[str]:
-    """Returns one alias per database, because two aliases of the same database would wait for each other."""
-    by_address: dict[tuple[str, ...], str] = {}
-    for alias in sorted(aliases):
-        settings = connections[alias].settings_dict
-        by_address.setdefault((settings["HOST"], settings["PORT"], settings["NAME"]), alias)
-    return list(by_address.values())
-
-
-def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
-    """Locks all databases in the same order as writers do, and leaves the releases in `locks`.
-
-    Raises OperationalError after TIMEOUT_S.
-    """
     deadline = time.monotonic() + TIMEOUT_S
     timeout_ms = LOCK_WAIT_MS
-    while blocked := next((alias for alias in aliases if not _try_lock(alias, timeout_ms, locks)), ""):
-        # The locks taken so far are released, so that waiting commits can pass during the pause.
-        locks.close()
+    while True:
+        with ExitStack() as transactions:
+            for alias in sorted(aliases):
+                transactions.enter_context(transaction.atomic(alias))
+            if not (blocked := _try_snapshot(aliases, timeout_ms)):
+                yield
+                return
+        # The locks and a pooler's sessions are free during the pause, so that waiting commits can pass.
         if time.monotonic() > deadline:
             message = f"no snapshot of {', '.join(aliases)} could be taken within {TIMEOUT_S:.0f} s"
             raise OperationalError(
@@ -84,6 +68,33 @@ def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
             )
         time.sleep(random.uniform(0.1, 0.5) * timeout_ms / 1000)
         timeout_ms = min(2 * timeout_ms, MAX_LOCK_WAIT_MS)
+
+
+def _try_snapshot(aliases: Sequence[str], timeout_ms: int) -> str:
+    """Takes the snapshot in the open transactions. Returns "", or the alias of a database that could not be locked."""
+    with ExitStack() as locks:
+        for alias in _distinct_databases(aliases):
+            if not _try_lock(alias, timeout_ms, locks):
+                return alias
+        for alias in aliases:
+            with connections[alias].cursor() as cursor:
+                cursor.execute(BEGIN)
+                cursor.set_result(-1)
+                if cursor.fetchone()[0]:  # a standby lags, and does not see the primary's advisory locks
+                    raise RuntimeError(
+                        f"the database {alias} is a standby, so it cannot share a snapshot with other databases"
+                    )
+    return ""
+
+
+def _distinct_databases(aliases: Sequence[str]) -> list[str]:
+    """Returns one alias per database, in the order in which writers lock. Two would wait for each other."""
+    by_identity: dict[str, str] = {}
+    for alias in sorted(aliases):
+        with connections[alias].cursor() as cursor:
+            cursor.execute(f"SELECT {IDENTITY}")
+            by_identity.setdefault(cursor.fetchone()[0], alias)
+    return list(by_identity.values())
 
 
 def _try_lock(alias: str, timeout_ms: int, locks: ExitStack) -> bool:
@@ -101,10 +112,12 @@ def _try_lock(alias: str, timeout_ms: int, locks: ExitStack) -> bool:
 
 
 def _unlock(alias: str) -> None:
-    """Releases the lock. If that fails, it closes the session, which releases the lock too."""
+    """Releases the lock. If that fails, it closes the session, which releases the lock too, also in a pooler."""
     connection = connections[alias]
     try:
         with connection.cursor() as cursor:
+            if connection.connection.info.transaction_status == TransactionStatus.INERROR:
+                cursor.execute(CHAIN)
             cursor.execute(UNLOCK)
     except BaseException as error:
         if connection.connection is not None:

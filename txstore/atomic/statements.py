@@ -36,12 +36,14 @@ class StatementTracker:
 
     `label` names the transaction and sorts by age. `since` is the time.monotonic() at which the running statement
     began, or None between statements. deadlocks.py sets `is_victim` when it cancels that statement to end a deadlock.
+    The keys of `used` are the aliases of the databases, in the order in which they were first read or written.
     """
 
     def __init__(self, label: str) -> None:
         self.label = label
         self.since: float | None = None
         self.is_victim = False
+        self.used: dict[str, None] = {}
 
     def execute(self, execute: Any, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
         """Runs a statement with its label, as an `execute_wrapper` of Django's connections."""
@@ -51,6 +53,8 @@ class StatementTracker:
         if not sql.startswith(_ORDINARY) and is_transaction_boundary(sql):
             message = f"{sql.strip()!r} is not allowed within distributed_atomic, which commits all databases together"
             raise transaction.TransactionManagementError(f"{message}; the statement was not executed")
+        if not sql.startswith(("SAVEPOINT ", "SET ")):
+            self.used[context["connection"].alias] = None
         self.since = time.monotonic()
         try:
             result = execute(f"/*txstore:{self.label}*/ {sql}", params, many, context)
@@ -89,7 +93,7 @@ def new_label() -> str:
 
 
 @contextmanager
-def track_statements(aliases: Sequence[str], label: str) -> Iterator[None]:
+def track_statements(aliases: Sequence[str], label: str) -> Iterator[StatementTracker]:
     """Labels and checks all statements that this thread sends to these databases."""
     tracker = StatementTracker(label)
     with ExitStack() as wrappers:
@@ -97,6 +101,6 @@ def track_statements(aliases: Sequence[str], label: str) -> Iterator[None]:
             wrappers.enter_context(connections[alias].execute_wrapper(tracker.execute))
         active_trackers.add(tracker)
         try:
-            yield
+            yield tracker
         finally:
             active_trackers.discard(tracker)

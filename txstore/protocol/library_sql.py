@@ -79,9 +79,11 @@ DECISION_CREATE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
     PRIMARY KEY (id, part), CHECK (decided < expires)
 ) SHARD BY (id)"""
 DECISION_COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
-DECISION_FIND = "SELECT database FROM txstore_decisions WHERE id = $1 AND part = $2"
-# This finds up to $4 decisions for the database $1 from before the time $2. The pattern $3 matches the caller's ids.
-DECISION_OLD = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 AND id LIKE $3 LIMIT $4"
+DECISION_FIND = "SELECT database, alias FROM txstore_decisions WHERE id = $1 AND part = $2"
+# This finds up to $6 decisions from before the time $4: those for the database $1, and those with the alias $3 whose
+# database matches the pattern $2. The pattern $5 matches the caller's ids.
+DECISION_OLD = """SELECT id, part, database, alias FROM txstore_decisions
+    WHERE (database = $1 OR database LIKE $2 AND alias = $3) AND decided < $4 AND id LIKE $5 LIMIT $6"""
 
 
 @lru_cache

@@ -72,9 +72,10 @@ class AtomicTestbed:
         return [name for alias in DATABASES for (name,) in self.query(alias, "SELECT gid FROM pg_prepared_xacts")]
 
     def decisions(self) -> list[str]:
-        """Returns the ids of the decisions that the store still keeps. Abort records must stay."""
+        """Returns the ids of the decisions that are still to be deleted. Abort records and kept decisions stay."""
         with self.cluster.client() as client:
-            return [id for (id,) in client.query("SELECT id FROM txstore_decisions WHERE database <> 'veto'")]
+            rows = client.query("SELECT id FROM txstore_decisions WHERE database NOT IN ('veto', 'kept')")
+            return [id for (id,) in rows]
 
     def wait_resolved(self, timeout_s: float = RESOLVE_S) -> float:
         """Returns the seconds until no transaction is prepared. Raises NotReady after `timeout_s`."""

@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.e2e.databases import atomic_cases, atomic_failures
+from tests.e2e.databases import atomic_cases, atomic_copies, atomic_effects, atomic_failures
 from tests.e2e.databases.atomic_testbed import AtomicTestbed
 from tests.support.atomic_worker import STEPS
 from tests.support.cluster import ROOT, LocalCluster
@@ -23,6 +23,9 @@ ESSENTIAL = (
     atomic_cases.an_inner_block_undoes_only_its_own_changes,
     atomic_cases.a_deadlock_between_databases_ends,
     atomic_cases.a_snapshot_only_reads,
+    atomic_effects.a_lock_lasts_until_the_other_database_has_committed,
+    atomic_effects.a_notification_is_sent_only_after_the_commit,
+    atomic_copies.a_copy_does_not_delete_the_decision_of_its_original,
 )
 
 
@@ -57,7 +60,7 @@ def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(
     ("module", "case"),
     [
         (each, case.__name__) if case in ESSENTIAL else long(each, case.__name__)
-        for each in (atomic_cases, atomic_failures)
+        for each in (atomic_cases, atomic_failures, atomic_effects, atomic_copies)
         for case in each.CASES
     ],
 )

@@ -187,7 +187,7 @@ def test_an_old_branch_is_committed_by_its_decision_but_never_rolled_back(cluste
     with postgres.server("max_prepared_transactions=2") as address, psycopg.connect(address, autocommit=True) as other:
         with cluster.client() as client:
             prefix = decisions.prefix(client)
-            (identity,) = other.execute(IDENTITY).fetchone()
+            (identity,) = other.execute(f"SELECT {IDENTITY}").fetchone()
             for name in ("decided", "unknown"):
                 other.execute(f"BEGIN; CREATE TABLE {name} (); PREPARE TRANSACTION '{prefix}:{name}:1'")
             sql = "INSERT INTO txstore_decisions VALUES ('decided', 1, $1, 'default', now(), now(), '9999-01-01')"

@@ -99,8 +99,12 @@ class RequestBranch:
     def commit(self, branches: Sequence[Branch]) -> DecisionRef | None:
         """Sends the local statements and the decision for `branches` to the store, in one request.
 
-        Returns None if an earlier request with the same key has committed, so that the branches must be rolled back.
+        Returns None if the branches must be rolled back: if an earlier request with the same key has committed, or if
+        this one is read-only, so that they hold nothing but locks.
         """
+        if branches and self._local.read_only:
+            self.reply = self._submit(self._local.key, [])
+            return None
         statements = [Statement(*insert(branches), is_internal=True)] if branches else []
         self.reply = self._submit(self._key if branches else self._local.key, statements)
         return None if self.reply.repeated else DecisionRef(self.reply.id)
@@ -108,6 +112,9 @@ class RequestBranch:
     def rollback(self) -> None:
         """Picks a new key, because recovery may have fenced a generated one. There is nothing to roll back."""
         self._key = self._local.key or str(uuid4())
+
+    def close(self) -> None:
+        """Does nothing, because the store's transaction begins and ends within `commit`."""
 
     def repeated(self) -> bool:
         """Returns whether an earlier request with this key committed, and if so loads its `reply` and `results`. Raises

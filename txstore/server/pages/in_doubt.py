@@ -22,7 +22,7 @@ from monitoring.pages.dashboard import PAGE_SIZE
 from monitoring.pages.in_doubt import list_context, unfinished_context
 from monitoring.pages.redaction import redact
 from monitoring.pages.views import may_read, render_page, staff_fragment, staff_page
-from txstore.atomic.decisions import ABORT_MARKER
+from txstore.atomic.decisions import ABORT_MARKER, KEPT_MARKER
 from txstore.errors import UNDEFINED_TABLE, OutcomeUnknown, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnFilter, TxnState, TxnStatus
@@ -33,10 +33,11 @@ from txstore.server.operations import audit
 
 RESOLVE_S = 10.0
 OVERDUE = timedelta(seconds=5)  # by then, recovery (txstore/atomic/) has committed in each database that it can reach
-# This finds up to $2 decisions to commit from before the time $1. A row stays until its database has committed, and one
-# with ABORT_MARKER records an abort (txstore/atomic/decisions.py).
+# This finds up to $2 decisions to commit from before the time $1. A row stays until its database has committed, except
+# for abort records and kept decisions (txstore/atomic/decisions.py).
 OVERDUE_SQL = f"""SELECT id, part, alias, prepared, decided FROM txstore_decisions
-    WHERE decided < $1 AND database <> '{ABORT_MARKER}' ORDER BY decided, id, part LIMIT $2"""
+    WHERE decided < $1 AND database <> '{ABORT_MARKER}' AND database <> '{KEPT_MARKER}'
+    ORDER BY decided, id, part LIMIT $2"""
 READ_S = 2.0
 
 

@@ -47,7 +47,7 @@ class Command(BaseCommand):
             self.stderr.write(f"{alias}: {error}")
             return False
         finally:
-            connections[alias].close()
+            connections.close_all()
         if not quiet or settled.committed or settled.rolled_back:
             self.stdout.write(f"{alias}: {settled.committed} committed, {settled.rolled_back} rolled back")
             for line in foreign_warnings(alias, settled):
