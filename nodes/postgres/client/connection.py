@@ -136,6 +136,7 @@ class PostgresConnection:
         while True:
             try:
                 self._slot, connection = _open(socket_dir, database, suffix, locale)
+                self._adopt(connection)
                 break
             except OSError as error:
                 refuse_missing_locale(str(error))
@@ -146,7 +147,6 @@ class PostgresConnection:
                     message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
                     raise PostgresLost(message) from error
                 select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
-        self._adopt(connection)
         self.database = database
         self.row_count = 0  # of the last `stream`
         self._check_at = 0.0  # when the disk space is checked next

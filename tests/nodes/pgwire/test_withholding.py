@@ -40,6 +40,7 @@ def prober(server):
 
 def is_locked(server, table: str, id: int) -> bool:
     with server.connect(dbname="withheld") as other:
+        other.execute("SET default_transaction_isolation = serializable")  # this also locks a key without a row
         try:
             other.execute(f"SELECT FROM {table} WHERE id = {id} FOR UPDATE NOWAIT")
         except psycopg.errors.LockNotAvailable:
