@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from nodes.messages import FormatMarker040, FormatMarker050
+from nodes.messages import FormatMarker, FormatMarker040, FormatMarker050
 from nodes.sql import sequences
 from nodes.sql.schema import CATALOG_TABLE, INT, EntryKind, IndexDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -28,7 +28,7 @@ def check_upgradable(record_types: Collection[type], shard_files: Iterable[Path]
     `record_types` are the types of the node's own journal records, whose markers tell the format. `shard_files` are
     the stores of its shards.
     """
-    if FormatMarker050 in record_types:  # that version has made the checks below
+    if FormatMarker in record_types or FormatMarker050 in record_types:  # these versions have made the checks below
         return
     if FormatMarker040 not in record_types:
         raise DataTooOld("its data is older than txstore 0.4.0, and is unchanged. Upgrade to 0.4.0 first")
