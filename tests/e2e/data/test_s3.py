@@ -14,11 +14,11 @@ from tests.support import s3
 from tests.support.backups import JOBS, restore_from, start_log
 from tests.support.cluster import drop_everything
 from txstore.server import store
-from txstore.server.backups import archiver, dump, envelope, status
+from txstore.server.backups import archiver, configured, dump, envelope, status
 from txstore.server.backups.archive import Archive
 from txstore.server.backups.storage import open_storage
 from txstore.server.backups.targets import Target
-from txstore.server.config.data_dir import DataDir, Host, Topology
+from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
 from txstore.server.config.environment import BackupConfig
 
 KEY = "0123456789abcdef" * 2
@@ -103,6 +103,9 @@ def test_an_archive_without_a_key_needs_consent_and_stays_readable(client, locat
     settings.HOST = Host(1, "db1")  # the other hosts would not get a generated key
     with pytest.raises(CommandError, match="a new archive in S3 needs a key"):
         command("backup", location)
+    settings.BACKUPS = BackupConfig(location)
+    with pytest.raises(DataDirError, match="a new archive in S3 needs a key"):
+        configured.check()
     settings.HOST = None
     settings.BACKUPS = BackupConfig(declines_key=True)
     assert command("backup", location) == ""

@@ -64,7 +64,7 @@ class S3Storage:
         with self._as_os_errors():
             deleted = self._delete({"Key": self._prefix + name} for name in names)
         # A bucket with versioning has only hidden the files behind delete markers.
-        if any(each.get("DeleteMarker") for each in deleted):
+        if any(entry.get("DeleteMarker") for entry in deleted):
             self.delete_old_versions(names)
 
     def delete_old_versions(self, names: Sequence[str]) -> None:
@@ -77,13 +77,11 @@ class S3Storage:
         with self._as_os_errors(), suppress(ClientError, PermissionError):
             pages = self._client.get_paginator("list_object_versions").paginate(Bucket=self._bucket, Prefix=prefix)
             listed = pages.build_full_result()
+            noncurrent = [version for version in listed.get("Versions", ()) if not version["IsLatest"]]
             # The markers go last, because a version without its marker would come back.
-            for old in (
-                [each for each in listed.get("Versions", ()) if not each["IsLatest"]],
-                listed.get("DeleteMarkers", ()),
-            ):
+            for entries in (noncurrent, listed.get("DeleteMarkers", ())):
                 self._delete(
-                    {"Key": each["Key"], "VersionId": each["VersionId"]} for each in old if each["Key"] in keys
+                    {"Key": old["Key"], "VersionId": old["VersionId"]} for old in entries if old["Key"] in keys
                 )
 
     def _open(self, name: str) -> Any:

@@ -55,7 +55,7 @@ def _check_backup_key(current: dict[str, str], changes: dict[str, str]) -> None:
     An archive has one key, so the backups would stop.
     """
     changed = {name for name, value in changes.items() if value != current.get(name, "")}
-    has_key = any(each.get("TXSTORE_BACKUP_KEY", "") not in ("", NO_KEY) for each in (current, changes))
+    has_key = any(variables.get("TXSTORE_BACKUP_KEY", "") not in ("", NO_KEY) for variables in (current, changes))
     keeps_archive = "TXSTORE_BACKUPS" not in changed and current.get("TXSTORE_BACKUPS", BACKUPS_OFF) != BACKUPS_OFF
     if "TXSTORE_BACKUP_KEY" in changed and has_key and keeps_archive:
         advice = "name a new one in TXSTORE_BACKUPS too, and keep the old key for the old archive"
