@@ -175,6 +175,14 @@ def test_a_forbidden_database_looks_like_a_missing_one(testbed: DatabaseTestbed)
     assert testbed.balance("billing", 7) == 100
 
 
+def test_a_database_that_is_only_locked_takes_part(testbed: DatabaseTestbed, alice: ApiClient) -> None:
+    lock = {"database": "billing", "sql": "SELECT pg_advisory_xact_lock(7)"}
+    response = send(alice, lock, add(0, 8, "shipping"))
+    assert alice.txn_status(response.body["id"]).body["state"] == "committed"  # only a decision has an id
+    assert send(testbed.apis["rita"], lock, {"sql": "SELECT 1"}).status == 200
+    assert testbed.count_prepared() == 0
+
+
 def test_a_reader_can_only_read(testbed: DatabaseTestbed) -> None:
     rita = testbed.apis["rita"]
     read = {"database": "billing", "sql": "SELECT balance FROM accounts WHERE id = 8"}
@@ -239,6 +247,29 @@ def test_values_go_in_and_out_as_the_table_of_the_api_says(alice: ApiClient) -> 
     assert send(alice, {"database": "billing", "sql": odd}).body["results"][0]["rows"] == [["NaN", "infinity", "", 7]]
     wrong = {"database": "billing", "sql": "SELECT $1::bytea", "params": ["no base64"]}
     check_problem(send(alice, wrong), 400, "bad_request", "22P02")
+
+
+def test_values_do_not_depend_on_the_output_settings_of_the_database(
+    testbed: DatabaseTestbed, alice: ApiClient
+) -> None:
+    settings = "bytea_output = escape", "extra_float_digits = -9", "DateStyle = 'SQL, DMY'", "client_encoding = LATIN1"
+    values = {
+        "'cafe42'::bytea": "Y2FmZTQy",
+        r"'\x005cff'::bytea": "AFz/",
+        "0.1::float8 + 0.2": 0.30000000000000004,
+        "1.2345678::real": 1.2345678,
+        "'2026-02-01 12:00+00'::timestamptz": "2026-02-01T12:00:00.000000Z",
+        "'01/02/2026'::date": "2026-02-01",
+        "'ü€'": "ü€",
+    }
+    with psycopg.connect(testbed.servers["billing"].address, autocommit=True) as owner:
+        try:
+            for setting in settings:
+                owner.execute(f"ALTER DATABASE postgres SET {setting}")
+            response = send(alice, {"database": "billing", "sql": f"SELECT {', '.join(values)}"})
+        finally:
+            owner.execute("ALTER DATABASE postgres RESET ALL")
+    assert response.body["results"][0]["rows"] == [list(values.values())], response
 
 
 @pytest.mark.long

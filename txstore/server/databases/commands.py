@@ -23,7 +23,7 @@ from django.db import Error, connections
 from django.db.backends.utils import CursorWrapper
 from psycopg import generators
 from psycopg.errors import error_from_result
-from psycopg.pq import ExecStatus
+from psycopg.pq import Escaping, ExecStatus
 
 from txstore import errors
 from txstore.atomic.databases import sqlstate
@@ -37,7 +37,11 @@ from txstore.protocol.requests import Value
 MAX_ROWS = 10_000
 MAX_RESULT_BYTES = 8 << 20
 MAX_PREFIX_LENGTH = 10_000  # a statement's kind must show within this many characters
-SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
+# A database's own settings could round floats, or print times with ambiguous names of zones. "ISO" keeps the order of
+# day and month for input.
+CONFIGURE = """SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true),
+    set_config('extra_float_digits', '3', true), set_config('DateStyle', 'ISO', true),
+    set_config('client_encoding', 'UTF8', true)"""
 LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
 BYTEA = 17  # the OID of that type
 
@@ -57,7 +61,7 @@ def run(alias: str, sql: str, params: Sequence[Value], seconds: float) -> dict[s
     connection = connections[alias]
     milliseconds = max(1, int(seconds * 1000))
     with connection.cursor() as cursor:
-        cursor.execute(SET_TIMEOUTS, [str(milliseconds), str(max(1, int(milliseconds * LOCK_SHARE)))])
+        cursor.execute(CONFIGURE, [str(milliseconds), str(max(1, int(milliseconds * LOCK_SHARE)))])
     result: dict[str, Any] = CursorWrapper(_StreamingCursor(connection.connection), connection).execute(sql, params)
     return result
 
@@ -164,7 +168,7 @@ def _time_to_json(text: str) -> str:
 
 _JSON_BY_OID: dict[int, Callable[[str], Any]] = {
     16: lambda text: text == "t",
-    BYTEA: lambda text: base64.b64encode(bytes.fromhex(text[2:])).decode(),
+    BYTEA: lambda text: base64.b64encode(Escaping().unescape_bytea(text.encode())).decode(),
     20: lambda text: value_to_json(int(text), "BIGINT"),
     21: int,
     23: int,
