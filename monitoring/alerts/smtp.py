@@ -3,6 +3,8 @@
 import email.policy
 from collections.abc import Sequence
 from contextlib import suppress
+from socket import socket
+from typing import cast
 
 from django.conf import settings
 from django.core.mail import EmailMessage
@@ -20,9 +22,11 @@ def deliver(subject: str, body: str, recipients: Sequence[str]) -> dict[str, str
     encoded = {recipient: backend.prep_address(recipient) for recipient in recipients}
     try:
         backend.open()
-        backend.connection.sock.settimeout(MAIL_TIMEOUT_S)
+        client = backend.connection
+        assert client is not None, "`open` connects or raises"
+        cast(socket, client.sock).settimeout(MAIL_TIMEOUT_S)
         sender = backend.prep_address(settings.DEFAULT_FROM_EMAIL)
-        refused = backend.connection.sendmail(sender, list(encoded.values()), message.as_bytes())
+        refused = client.sendmail(sender, list(encoded.values()), message.as_bytes())
     except OSError as error:  # The errors of smtplib are among them.
         return dict.fromkeys(recipients, str(error))
     finally:

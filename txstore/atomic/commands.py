@@ -7,6 +7,7 @@ attribute `connection` is that of psycopg.
 
 from __future__ import annotations
 
+import time
 from enum import IntEnum
 from typing import Any, NamedTuple
 
@@ -36,6 +37,7 @@ WRITES_WITHOUT_ID = """SELECT NOT pg_is_in_recovery() AND (
 # With these sqlstates, PostgreSQL says that a prepared transaction is gone, or that another session is finishing it.
 UNDEFINED_OBJECT = "42704"
 OBJECT_BUSY = "55000"
+BUSY_PAUSE_S = 0.01
 
 
 class Locks(IntEnum):
@@ -85,14 +87,21 @@ def prepare(connection: Any, name: str) -> None:
 
 
 def finish(connection: Any, command: str, name: str) -> bool:
-    """Runs COMMIT or ROLLBACK for a prepared branch. Returns False if another process was quicker."""
-    try:
-        _run(connection, f"{command} PREPARED '{name}'")
-    except Error as error:
-        if sqlstate(error) in (UNDEFINED_OBJECT, OBJECT_BUSY):
-            return False
-        raise
-    return True
+    """Runs COMMIT or ROLLBACK for a prepared branch. Returns False if another process has finished it.
+
+    It waits for a process that is just doing so, because the caller may release locks that guard the branch.
+    """
+    while True:
+        try:
+            _run(connection, f"{command} PREPARED '{name}'")
+        except Error as error:
+            if sqlstate(error) == UNDEFINED_OBJECT:
+                return False
+            if sqlstate(error) != OBJECT_BUSY:
+                raise
+            time.sleep(BUSY_PAUSE_S)
+        else:
+            return True
 
 
 def _run(connection: Any, sql: str) -> list[str]:

@@ -63,6 +63,25 @@ def a_lock_lasts_until_the_other_database_has_committed() -> None:
             assert (observed, is_held()) == ([True], False), (locker, lock)
 
 
+def a_lock_lasts_while_another_session_finishes_the_writer() -> None:
+    from txstore.atomic import distributed_atomic
+
+    lock, probe = next(iter(LOCKS.items()))
+    observed: list[bool] = []
+
+    def busy_once(execute: Callable[..., object], sql: str, *args: object) -> object:
+        if sql.startswith("COMMIT PREPARED"):
+            observed.append(is_locked("left", probe))
+            if len(observed) == 1:
+                raise OperationalError from psycopg.errors.ObjectNotInPrerequisiteState()
+        return execute(sql, *args)
+
+    with connections["right"].execute_wrapper(busy_once), distributed_atomic(using=BOTH):
+        run("left", lock)
+        run("right", "INSERT INTO moves VALUES ('busy')")
+    assert (observed, visible("busy")) == ([True, True], [False, True, False])
+
+
 def a_notification_is_sent_only_after_the_commit() -> None:
     from txstore.atomic import distributed_atomic
 
@@ -158,6 +177,7 @@ def a_lock_that_was_lost_aborts_the_transaction() -> None:
 
 CASES = [
     a_lock_lasts_until_the_other_database_has_committed,
+    a_lock_lasts_while_another_session_finishes_the_writer,
     a_lock_that_was_lost_aborts_the_transaction,
     a_notification_is_sent_only_after_the_commit,
     a_serialization_failure_of_the_only_writer_undoes_the_rest,

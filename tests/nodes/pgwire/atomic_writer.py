@@ -24,6 +24,13 @@ def die(*_: object) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+def print_locks_and_commit() -> None:
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'")
+        print(cursor.fetchone())
+    connections["billing"].connection.commit()
+
+
 def move(fault: str) -> None:
     from txstore.transactions import current_transaction
 
@@ -37,6 +44,9 @@ def move(fault: str) -> None:
         transaction.set_rollback(True)
     elif fault.endswith("the client is used too"):
         current_transaction().execute("SELECT 1")
+    elif fault == "default is only locked":
+        connections["default"].cursor().execute("SELECT pg_advisory_xact_lock(7)")
+        connections["billing"].commit = print_locks_and_commit
     elif fault == "the code raises":
         raise KeyError
     elif fault == "death before the decision":
