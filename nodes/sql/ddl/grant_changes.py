@@ -82,7 +82,8 @@ def _differences(old_entry: TableDef, new_entry: TableDef, roles: Roles) -> Iter
     for text, rights in (("grant {} to {}", after - before), ("revoke {} from {}", before - after)):
         by_grantee = defaultdict(list)
         for grantee, column, privilege in sorted(rights):
-            by_grantee[grantee].append(f"{privilege} ({column})" if column else privilege)
+            shown = privilege.replace("GRANT ", "the grant option for ")
+            by_grantee[grantee].append(f"{shown} ({column})" if column else shown)
         yield from [text.format(", ".join(listed), name(grantee)) for grantee, listed in by_grantee.items()]
     old_defaults = {(creator, kind): acl for creator, kind, acl in old.defaults}
     new_defaults = {(creator, kind): acl for creator, kind, acl in new.defaults}

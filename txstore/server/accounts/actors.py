@@ -7,13 +7,18 @@ The variables of this module are read at the commit, so a block that sets one mu
 """
 
 import getpass
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from random import SystemRandom
 from typing import NamedTuple
 
 from django.http import HttpRequest
+from django.utils import timezone
 from knox.crypto import hash_token
 
+from monitoring.models import this_host
+from txstore.protocol import audit
+from txstore.protocol.requests import Origin, Statement
 from txstore.server.accounts import stamps
 from txstore.server.accounts.lockout import full_address
 from txstore.server.config.http import API_PREFIX
@@ -33,6 +38,11 @@ class Actor(NamedTuple):
     user: int | None = None
     token: str | None = None
     stamp: str | None = None
+
+    def log(self, changes: Sequence[audit.AccessChange]) -> Statement:
+        """Returns the statement that adds this actor's changes to the audit log, in the transaction that makes them."""
+        origin = Origin(self.via, self.address, self.name)
+        return audit.insert_statement(changes, origin, timezone.now(), SystemRandom(), this_host())
 
 
 def _system_user() -> Actor:

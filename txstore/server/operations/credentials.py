@@ -21,13 +21,15 @@ from django.utils import timezone
 from monitoring.checks.base import CLUSTER
 from monitoring.checks.rules import CertificateFacts
 from txstore.client import Cluster
-from txstore.errors import NotFound, StoreError, TxnOutcome
+from txstore.errors import NotFound, StoreError
+from txstore.protocol import audit
 from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.credentials import FILES, ROLES, CredentialRole
+from txstore.protocol.requests import Request, Statement
 from txstore.server import store
+from txstore.server.accounts import actors
 from txstore.server.config import tls
 from txstore.server.config.authority import certificates_of
-from txstore.server.operations import audit
 
 TIMEOUT_S = 60.0
 CHECK_TIMEOUT_S = 3.0
@@ -90,26 +92,28 @@ def listed(cluster: Cluster, timeout: float = TIMEOUT_S) -> list[Record]:
     return sorted(records, key=lambda record: (record.role, record.name, record.expires))
 
 
-def save(cluster: Cluster, records: Sequence[Record]) -> None:
-    """Adds the records to the table, which it creates if necessary. A revoked certificate stays revoked."""
+def save(cluster: Cluster, records: Sequence[Record], verb: str = "") -> None:
+    """Adds the records to the table, which it creates if necessary. A revoked certificate stays revoked.
+
+    With a `verb`, the same transaction tells the audit log that this was done to each.
+    """
     if not _has_table(cluster, TIMEOUT_S):
         cluster.execute(_CREATE, timeout=TIMEOUT_S)
-    cluster.execute_many(
-        [(SAVE_CREDENTIAL, list(record)) for record in records], timeout=TIMEOUT_S, idempotency_key=uuid4()
-    )
+    statements = [Statement(SAVE_CREDENTIAL, list(record)) for record in records]
+    if verb:
+        cluster.execute(audit.CREATE_TABLE, timeout=TIMEOUT_S)
+        statements.append(actors.current().log([_describe(verb, record) for record in records]))
+    cluster.submit(Request(statements, round(TIMEOUT_S * 1000), key=str(uuid4())))
 
 
 def revoke(cluster: Cluster, records: Sequence[Record]) -> None:
     """Marks the certificates as revoked, and adds those that are not listed yet."""
-    save(cluster, [record._replace(is_revoked=True) for record in records])
-    for record in records:
-        log("revoke", record)
+    save(cluster, [record._replace(is_revoked=True) for record in records], "revoke")
 
 
-def log(verb: str, record: Record) -> None:
-    """Adds to the audit log that a command has issued or revoked the certificate."""
+def _describe(verb: str, record: Record) -> audit.AccessChange:
     details = f"certificate {record.serial[:12]}; {record.role}; rights {record.rights or 'of its role'}"
-    audit.record_command(f"{verb} credential {record.name}", TxnOutcome.HAPPENED, details)
+    return audit.AccessChange(f"{verb} credential {record.name}", details)
 
 
 def _has_table(cluster: Cluster, timeout: float) -> bool:

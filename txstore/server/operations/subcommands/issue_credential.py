@@ -73,8 +73,7 @@ def _save(record: credentials.Record, file: Path, bundle: str) -> None:
                 raise CommandError(
                     f"{record.name} would share its user number with {existing.name}: choose another name."
                 )
-        credentials.save(cluster, [record])
-        credentials.log("issue", record)
+        credentials.save(cluster, [record], "issue")
         try:
             write_atomically(file, bundle)
         except OSError as error:

@@ -1,12 +1,6 @@
 """Takes a transaction through the steps: check the rules, apply the consequences, and describe all of it."""
 
-from random import SystemRandom
-
-from django.utils import timezone
-
-from monitoring.models import this_host
-from txstore.protocol import audit
-from txstore.protocol.requests import Origin, Statement
+from txstore.protocol.requests import Statement
 from txstore.server.accounts import actors
 from txstore.server.state.access import consequences, descriptions, rules
 from txstore.server.state.access.accounts import ADMIN_TOKEN, ROLE_TABLES, TOKENS, Accounts, Transition
@@ -26,10 +20,8 @@ def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
     transition = _transition(before)
     rules.check(transition, actor)
     consequences.apply(transition, actor)
-    if changes := descriptions.describe(_transition(before)):
-        origin = Origin(actor.via, actor.address, actor.name)
-        return [audit.insert_statement(changes, origin, timezone.now(), SystemRandom(), this_host())]
-    return []
+    changes = descriptions.describe(_transition(before))
+    return [actor.log(changes)] if changes else []
 
 
 def _transition(before: dict[str, Rows]) -> Transition:
