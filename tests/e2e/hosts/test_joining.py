@@ -190,7 +190,9 @@ def test_a_shared_setting_is_added_and_removed_and_the_others_stay(first: Up, se
         assert "These are set: TXSTORE_BACKUPS, TXSTORE_MAIL_TO" in run("configure", f"TXSTORE_BACKUPS={tmp_path}")
         assert registry.read(cluster)[1] == MAIL | {"TXSTORE_BACKUPS": str(tmp_path)}
         assert not list(tmp_path.iterdir())
-        run("configure", "TXSTORE_BACKUPS=")
+        run("configure", "AWS_ACCESS_KEY_ID=old", "AWS_SESSION_TOKEN=token")
+        assert "AWS_SESSION_TOKEN" not in run("configure", "AWS_ACCESS_KEY_ID=new")
+        run("configure", "TXSTORE_BACKUPS=", "AWS_ACCESS_KEY_ID=")
         assert registry.read(cluster)[1] == MAIL
 
 
@@ -214,6 +216,7 @@ def test_a_host_joins_with_one_command_and_takes_over_from_the_first(first: Up, 
     host = empty.require_host()
     eventually(lambda: empty.hosts() == [host])
     assert shared_settings.defaults(empty, {}) == MAIL
+    eventually(lambda: any(empty.local_backups.glob("*/full/*")), "the new host keeps its own backups")
     with connect(empty, password) as connection:
         assert connection.execute("TABLE accounts").fetchall() == [(7,)]
     with pytest.raises(psycopg.OperationalError, match="TLS"):
