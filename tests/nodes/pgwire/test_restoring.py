@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
@@ -211,8 +212,11 @@ def test_a_killed_restore_leaves_nothing_and_can_be_repeated(server, admin, clie
     without = table and dumped(server, "shop")
     data_dir = DataDir(server.cluster.directory)
     arguments = [",".join(data_dir.node_addresses()), data_dir.cluster_secret_file, archive.location, table]
-    killed = subprocess.run([sys.executable, "-c", KILLED_RESTORE, *arguments], timeout=TIMEOUT_S, check=False)
+    (temporary := tmp_path / "temporary").mkdir()
+    command = [sys.executable, "-c", KILLED_RESTORE, *arguments]
+    killed = subprocess.run(command, env=os.environ | {"TMPDIR": str(temporary)}, timeout=TIMEOUT_S, check=False)
     assert killed.returncode == -signal.SIGKILL
+    assert list(temporary.iterdir()) == []
     assert dumped(server, "shop") == without if table else not client.databases("shop")
     midway = back_up(client, tmp_path / "midway")
     with pytest.raises(BackupError, match="there was no"):

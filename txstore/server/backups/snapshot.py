@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import hashlib
 import sqlite3
-import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 import msgspec
 
@@ -32,7 +30,7 @@ from txstore.server.backups.jobs import ParallelJobs
 # `versions` has the newest version of each row, by the id of its table, sequence or index. `row` is NULL if it was
 # deleted. `index_keys` has the saved entries of indexes again, by the key of the row that they point to.
 _CREATE = """
-PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
+PRAGMA temp_store = FILE; PRAGMA journal_mode = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE versions (id INTEGER, key BLOB, ts INTEGER, row BLOB, PRIMARY KEY (id, key));
 CREATE TABLE index_keys (id INTEGER, row_key BLOB, parts BLOB, PRIMARY KEY (id, row_key))"""
 _PUT = """
@@ -50,15 +48,16 @@ def replay(
 
     With a `table` or a `database`, the snapshot has all definitions, but only the rows of `selected_ids`.
     """
-    with tempfile.TemporaryDirectory(prefix="txstore-restore-") as folder:
-        path = Path(folder, "rows.db")
+    # Without a name, SQLite unlinks its file at once, so that not even a killed restore leaves the rows behind. The
+    # threads share this connection, but must not share its prepared statements.
+    with closing(sqlite3.connect("", check_same_thread=False, cached_statements=0)) as db:
         try:
-            with closing(sqlite3.connect(path)) as db, db:
+            with db:
                 db.executescript(_CREATE)
                 catalog = _replay(db, inventory, ts, jobs, table, database)
         except sqlite3.Error as error:
-            raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
-        yield Snapshot(ts, inventory, database or DEFAULT_DATABASE, catalog, path)
+            raise BackupError(f"no temporary file can hold the rows ({error}): set TMPDIR to a larger disk") from error
+        yield Snapshot(ts, inventory, database or DEFAULT_DATABASE, catalog, db)
 
 
 def _replay(
@@ -113,7 +112,12 @@ class Snapshot:
     """
 
     def __init__(
-        self, ts: int, inventory: Inventory, database: str, catalog: dict[int, DefinitionVersion], path: Path
+        self,
+        ts: int,
+        inventory: Inventory,
+        database: str,
+        catalog: dict[int, DefinitionVersion],
+        db: sqlite3.Connection,
     ) -> None:
         self.ts = ts
         self.inventory = inventory
@@ -121,13 +125,12 @@ class Snapshot:
         self.database = database
         self.definitions = [version.object for version in catalog.values()]
         self._catalog = catalog
-        self._path = path
+        self._db = db
 
     def versions(self, id: int) -> Iterator[RowVersion]:
         """Yields the rows of a table or a sequence as they are stored, sorted by their keys."""
-        with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
-            for key, row in db.execute(_ROWS, (id,)):
-                yield RowVersion(id, key, self.ts, msgspec.msgpack.decode(row))
+        for key, row in self._db.execute(_ROWS, (id,)):
+            yield RowVersion(id, key, self.ts, msgspec.msgpack.decode(row))
 
     def rows(self, id: int) -> Iterator[list[str | None]]:
         """Yields the values of `versions`, which are PostgreSQL's texts."""
@@ -151,11 +154,10 @@ class Snapshot:
         """Yields the table's rows in batches, with their keys in those `indexes` whose entries were saved."""
         columns = self._catalog[table].columns
         saved = [index for index in indexes if self._catalog[index.id].columns]
-        with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
-            for batch in _in_batches(db.execute(_ROWS, (table,))):
-                rows = [_values_of(columns, msgspec.msgpack.decode(row)) for _, row in batch]
-                keys = {index.name: [_index_keys(db, index.id, key) for key, _ in batch] for index in saved}
-                yield SavedRows(self.column_names(table), rows, keys)
+        for batch in _in_batches(self._db.execute(_ROWS, (table,))):
+            rows = [_values_of(columns, msgspec.msgpack.decode(row)) for _, row in batch]
+            keys = {index.name: [_index_keys(self._db, index.id, key) for key, _ in batch] for index in saved}
+            yield SavedRows(self.column_names(table), rows, keys)
 
     def sequence(self, id: int) -> tuple[int, bool]:
         """Returns the arguments of `setval` for a sequence: its last value, and whether that has been used."""
