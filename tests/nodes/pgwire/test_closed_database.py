@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 
 from tests.support.admin import AdminClient
-from tests.support.rest import ApiClient, post
+from tests.support.rest import ApiClient, http_client, post
 from tests.support.sql_server import HOST, PASSWORD
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
@@ -110,3 +110,25 @@ def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
     connection.execute("CREATE DATABASE vault")
     assert not secrets_in(rest("transactions?limit=200"))
     connection.execute("DROP DATABASE vault WITH (FORCE)")
+
+
+@pytest.mark.long
+def test_a_shared_stream_ends_for_a_reader_who_may_not_connect_any_more(server, connection, web):
+    connection.execute("CREATE USER sam IN ROLE readers")
+    connection.execute("CREATE DATABASE news")
+    token = post(ApiClient(web.address, web.token), "/api/v1/tokens", user="sam").body["token"]
+    request = {"method": "GET", "url": "/api/v1/changes/items?dbname=news", "headers": {"Accept": "text/event-stream"}}
+    with server.connect(dbname="news") as writer:
+        writer.execute("CREATE TABLE items (id int PRIMARY KEY)")
+        with (
+            http_client(web.address, web.token) as admin,
+            admin.stream(**request),
+            http_client(web.address, token) as sam,
+            sam.stream(**request) as stream,
+        ):
+            lines = stream.iter_lines()
+            writer.execute("INSERT INTO items VALUES (1)")
+            assert any('"id":1' in line for line in lines)
+            connection.execute("REVOKE CONNECT ON DATABASE news FROM PUBLIC")
+            assert any("permission denied for database" in line for line in lines)
+    connection.execute("DROP DATABASE news WITH (FORCE)")

@@ -17,10 +17,12 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 import msgspec
+from django.contrib.auth.models import User
 
 from txstore.client.blocking import read_feed
 from txstore.client.feeds import MIN_POLL_S
@@ -29,11 +31,12 @@ from txstore.protocol import ids
 from txstore.protocol.feed import Changes, page_to_json
 from txstore.protocol.json_numbers import encode_json
 from txstore.protocol.requests import DEFAULT_DATABASE
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.server import store
 from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
 from txstore.server.config.http import SHARED_FEED
-from txstore.server.models import READ
+from txstore.server.models import READ, WRITE
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.jobs import authorization_of
 from txstore.server.web.responses import RawResponse, problem
@@ -195,6 +198,20 @@ def _feed_of(scope: Any, user: int, first: RawResponse) -> FeedName:
     return FeedName(_database_of(scope), scope["path"].removeprefix(PATH), 0 if is_shared else user)
 
 
+def _may_share(user: User, database: str) -> bool:
+    """Returns whether the user may still read every table of the database."""
+    return user.has_perm(READ) and (user.has_perm(WRITE) or _visibility(user.pk, int(time.monotonic())).shows(database))
+
+
+@lru_cache(maxsize=1_000)
+def _visibility(user: int, second: int) -> Visibility:
+    """Asks the nodes to which databases the user may connect, once in each `second` for all of its streams."""
+    try:
+        return store.cluster().on_behalf_of(user).visibility(RETRY_S)
+    except StoreError:  # a stream outlasts an outage, in which its tail gets no pages either
+        return EVERYTHING
+
+
 def _with_query(scope: Any, query: dict[str, Any]) -> Any:
     return {**scope, "query_string": urlencode(query).encode()}
 
@@ -244,9 +261,11 @@ class EventStreams:
         del first  # it may have megabytes
         usage.tables[table] += 1
         self._count(table)
-        # The nodes check the grant of a table's only `reader` for each page. A shared tail needs the permission.
+        # The nodes check the grant of a table's only `reader` for each page. A shared tail needs a watch for that.
         watches[stream] = Watch(
-            authorization_of(scope), stream.doubt_access, lambda caller: bool(table.reader) or caller.has_perm(READ)
+            authorization_of(scope),
+            stream.doubt_access,
+            lambda caller: bool(table.reader) or _may_share(caller, table.database),
         )
         try:
             await stream.run(lambda last: self._tail(table, user, last))
