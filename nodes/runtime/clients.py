@@ -222,7 +222,8 @@ class ClientHandler:
             except Exception as error:  # as in `receive`
                 _send_error(connection, message.request_id, internal_error(error))
 
-        if visibility().is_unlimited:
+        # No privilege on a database decides what a status shows, and a client may need it urgently.
+        if isinstance(message, TxnLookupRequest) or visibility().is_unlimited:
             report(None)
         else:
             gateway.rpc.refresh_catalog(deadline_after(gateway.host.now, REFRESH_MS), report)

@@ -136,12 +136,12 @@ class CountRows(msgspec.Struct, array_like=True, tag="count rows"):
         query = self.query
         side = ForeignKeySide(query.stored, query.columns)
         table = query.stored.table
-        found = rows.unpack(table, self.packed)
-        counts = Counter([side.key_in(row) for row in found])
+        page = rows.unpack(table, self.packed)
+        counts = Counter([side.key_in(row) for row in page])
         holders = {}
         parents = {}
         if query.kind == KeyKind.PARENT:
-            holders = {side.key_in(row): versions.identity(list(rows.key_of(table, row))) for row in found}
+            holders = {side.key_in(row): versions.identity(list(rows.key_of(table, row))) for row in page}
             positions = tuple([position for position, _ in query.columns])
             is_primary = set(positions) == set(table.primary_key)
             parents = {query.constraint: ParentColumns(table.id, () if is_primary else positions)}

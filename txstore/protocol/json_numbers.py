@@ -15,8 +15,6 @@ from typing import Any, Self
 import msgspec
 from msgspec.msgpack import Ext
 
-from txstore.errors import BadRequest
-
 EXTENSION_CODE = 1
 MAX_INTEGER_DIGITS = 4_000  # Python refuses to convert much longer integers, so such a number becomes a `JsonFloat`
 
@@ -63,12 +61,13 @@ def parse_integer(text: str) -> int | Ext:
     return Ext(EXTENSION_CODE, text.encode())
 
 
+def is_number(extension: Ext) -> bool:
+    """Returns whether an extension in a client's message is a number."""
+    return extension.code == EXTENSION_CODE and _NUMBER.fullmatch(str(extension.data, "latin-1")) is not None
+
+
 def text_of(number: Ext) -> str:
-    """Returns the digits of a number in a message. Raises BadRequest for any other extension."""
-    text = bytes(number.data).decode("latin-1")
-    if number.code != EXTENSION_CODE or not _NUMBER.fullmatch(text):
-        raise BadRequest("a parameter is of a type that no column has", sqlstate="22P02")
-    return text
+    return str(number.data, "ascii")
 
 
 def for_message(number: JsonFloat | JsonInteger) -> Ext:
@@ -102,8 +101,8 @@ def for_digest(value: Any) -> Any:
 
 
 def _spelled_float(code: int, data: memoryview) -> float | Ext:
-    text = str(data, "latin-1")
-    if _NUMBER.fullmatch(text) and math.isfinite(number := float(text)):
+    text = str(data, "ascii")
+    if math.isfinite(number := float(text)):
         # Programs print a float in its shortest form, or with 16 or 17 digits.
         spellings = (Decimal(format(number, form)) for form in ("", ".16g", ".17g"))
         with suppress(InvalidOperation):  # the exponent is too large for a Decimal

@@ -19,16 +19,17 @@ from types import NoneType
 from typing import Any
 
 import msgspec
+from msgspec.msgpack import Ext
 
 from txstore.errors import TxnOutcome
-from txstore.protocol import namespaces
+from txstore.protocol import json_numbers, namespaces
 from txstore.protocol.effects import Effect
 from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
 
 Value = Any
 Params = list[Value] | dict[str, Value]
 
-VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime, msgspec.msgpack.Ext))
+VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime, Ext))
 """A single value has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
 
 MAX_DEPTH = 100  # of lists and dicts in a value
@@ -56,6 +57,8 @@ def are_values(values: Collection[Any]) -> bool:
     level, so that Python's own loops see only the lists and dicts."""
     for _ in range(MAX_DEPTH + 1):
         kinds = set(map(type, values))
+        if Ext in kinds and not all(json_numbers.is_number(value) for value in values if type(value) is Ext):
+            return False
         # This level decides if it has only single values, or if it has anything that is not allowed.
         if kinds <= VALUE_TYPES or not kinds <= {*VALUE_TYPES, list, dict}:
             return kinds <= VALUE_TYPES

@@ -238,17 +238,18 @@ class Authorizer:
             return []
         catalog = self._catalog
         database = require_database(catalog.table, request.database)
-        own = catalog.definitions_since(ts, [lifetime.table.id for lifetime in tables])
+        table_ids = [lifetime.table.id for lifetime in tables]
+        own = catalog.definitions_since(ts, table_ids)
         names = {name for definition in own for name in definition.table.depends_on}
         names |= {ROLES_ENTRY, database.name, database_def(database).namespace + PUBLIC_SCHEMA}
         definitions = own + catalog.definitions_since(ts, [], names)
         starts = sorted({ts, *[max(ts, definition.begin) for definition in definitions]})
         spans = []
         for start, end in pairwise([*starts, UNCOMMITTED]):
-            valid = [each.table for each in definitions if each.begin <= start < (each.end or UNCOMMITTED)]
+            valid = [version.table for version in definitions if version.begin <= start < (version.end or UNCOMMITTED)]
             by_name = {entry.name: entry for entry in valid if not entry.job_id}
             by_id = {entry.id: entry for entry in by_name.values()}
-            table = next((by_id[each.table.id] for each in tables if each.table.id in by_id), None)
+            table = next((by_id[id] for id in table_ids if id in by_id), None)
             roles = self._roles.following(by_name.get(ROLES_ENTRY))
             # A built-in database has no entry until it is changed.
             then = by_id.get(database.id) or replace(database, privileges=NO_GRANTS)

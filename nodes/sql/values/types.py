@@ -100,11 +100,10 @@ def _element_of(type: str) -> str:
 
 def _type_error(value: Value, to: str) -> BadRequest:
     is_long = type(value) is int and value.bit_length() > _SHOWN_BITS  # Python refuses to format huge integers
-    shown = (
-        "a number of this size"
-        if is_long
-        else f"{json_numbers.text_of(value) if type(value) is Ext else repr(value):.80}"
-    )
+    if type(value) is Ext:
+        shown = json_numbers.text_of(value)[:80]
+    else:
+        shown = "a number of this size" if is_long else f"{value!r:.80}"
     return BadRequest(f"a parameter of type {display_name(to)} does not take {shown}", sqlstate="22P02")
 
 

@@ -152,7 +152,7 @@ class ReplacementFinder:
             by_identity = {newest.identity_of(column): column for column in newest.columns}
             columns = [by_identity[identity] for identity in identities if identity in by_identity]
             # The versions with which a copy was filled change nothing.
-            published = 0 if id in self._earlier else min([each.ts for each in lineage if each.object.id == id])
+            published = 0 if id in self._earlier else min([copy.ts for copy in lineage if copy.object.id == id])
             self._sources[id].append(_Source(watch.rule, columns, max(watch.after, published)))
 
     def _add(self, rows: list[RowVersion]) -> None:
