@@ -70,10 +70,10 @@ def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = 
     """Returns the statements that run the `commands` and then the `query` as the owner of the relation with this oid.
     Send them through `conn`, in one message.
     """
-    found = conn.execute(_FIND_RUNNER, [relation]).fetchone()
-    if found is None:
+    row = conn.execute(_FIND_RUNNER, [relation]).fetchone()
+    if row is None:
         raise SourceUnavailable("a table or a sequence was dropped at the source meanwhile")
-    owner, runner_name, has_runner = found
+    owner, runner_name, has_runner = row
     runner = Identifier("pg_temp", runner_name)
     if not has_runner:
         conn.execute(SQL(_CREATE_RUNNER).format(runner=runner, owner=Identifier(owner)))
