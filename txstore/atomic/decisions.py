@@ -184,19 +184,19 @@ def record_abort(cluster: Cluster, row: DecisionKey, alias: str) -> None:
 
 def find(cluster: Cluster, row: DecisionKey) -> Location | None:
     """Returns where the row's branch was prepared. For an abort record or a kept decision, `database` is the marker."""
-    return next((Location(*found) for found in cluster.query(library_sql.DECISION_FIND, list(row))), None)
+    return next((Location(*fields) for fields in cluster.query(library_sql.DECISION_FIND, list(row))), None)
 
 
 def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
     """Returns whether the row exists and is no abort record, so that its branch must be committed."""
-    found = find(cluster, row)
-    return found is not None and found.database != ABORT_MARKER
+    location = find(cluster, row)
+    return location is not None and location.database != ABORT_MARKER
 
 
 def unfinished_in(cluster: Cluster, row: DecisionKey) -> str:
     """Returns the name of the database that may still have to commit this row's branch, or "" if it has done so."""
-    found = find(cluster, row)
-    return "" if found is None or found.database in (ABORT_MARKER, KEPT_MARKER) else found.name
+    location = find(cluster, row)
+    return "" if location is None or location.database in (ABORT_MARKER, KEPT_MARKER) else location.name
 
 
 def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
@@ -216,7 +216,7 @@ def older_than(cluster: Cluster, age: timedelta, location: Location) -> dict[Dec
     """
     any_run = f"{location.database.rpartition('/')[0]}%"
     params = [location.database, any_run, location.name, now() - age, f"{decision_prefix(user(cluster))}%", PAGE]
-    return {(id, number): Location(*found) for id, number, *found in cluster.query(library_sql.DECISION_OLD, params)}
+    return {(id, number): Location(*fields) for id, number, *fields in cluster.query(library_sql.DECISION_OLD, params)}
 
 
 def keep(cluster: Cluster, row: DecisionKey, alias: str) -> None:

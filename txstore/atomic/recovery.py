@@ -252,7 +252,8 @@ def _prepared(alias: str) -> list[tuple[str, datetime, float, bool]]:
     """Returns each prepared transaction's name, its time, its age in seconds, and whether this user may finish it."""
     with connections[alias].cursor() as cursor:
         cursor.execute(PREPARED)
-        return [(name, datetime.fromtimestamp(float(at_s), UTC), *rest) for name, at_s, *rest in cursor.fetchall()]
+        rows = cursor.fetchall()
+    return [(name, datetime.fromtimestamp(float(at_s), UTC), age_s, is_ours) for name, at_s, age_s, is_ours in rows]
 
 
 def _location(alias: str) -> decisions.Location | None:
