@@ -34,8 +34,8 @@ async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
 
     @cache
     def databases() -> dict[str, str]:
-        found = all_databases([*catalog.objects, *entries])
-        return {database_def(database).namespace: database.short_name for database in found}
+        listed = all_databases([*catalog.objects, *entries])
+        return {database_def(database).namespace: database.short_name for database in listed}
 
     roles = Roles(roles_entry)
     changes = grant_changes(entries, catalog.table_of, roles, lambda namespace: databases().get(namespace, namespace))

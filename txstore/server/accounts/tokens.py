@@ -12,16 +12,16 @@ from txstore.server.models import TokenMaker
 
 def with_descendants(digests: Iterable[str]) -> set[str]:
     """Returns these digests, and those of the tokens that they have made, directly or not."""
-    found = set(digests)
+    reached = set(digests)
     made = defaultdict(list)
-    for token, maker in TokenMaker.objects.values_list("token", "maker") if found else ():
+    for token, maker in TokenMaker.objects.values_list("token", "maker") if reached else ():
         made[maker].append(token)
-    pending = list(found)
+    pending = list(reached)
     while pending:
         children = made.pop(pending.pop(), [])
-        found.update(children)
+        reached.update(children)
         pending += children
-    return found
+    return reached
 
 
 def revoked_by_new_password(user: User) -> list[AuthToken]:
