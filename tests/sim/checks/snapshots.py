@@ -85,7 +85,9 @@ class SnapshotChecker:
             *rest: Any,
         ) -> None:
             def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
-                if error is None and stale < 0:
+                # A refresh reads no rows. It asks whether ranges are still unchanged, which any later commit may end.
+                is_refresh = any(fragment.unchanged_since for part in parts.values() for fragment in part)
+                if error is None and stale < 0 and not is_refresh:
                     self._record(ts, parts, rows)
                 callback(ts, rows, error, stale)
 
