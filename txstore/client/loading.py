@@ -216,7 +216,8 @@ class BulkMixin(ABC):
                 layout, _ = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
                 if isinstance(records, LoadBatch):
-                    pending, batch_rows = iter([records]), 0
+                    pending = iter([records])
+                    batch_rows = 0
                 else:
                     pending = batches(layout, records, skip, batch_rows)
                 while batch := next(pending, None):
