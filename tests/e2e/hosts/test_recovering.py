@@ -125,5 +125,5 @@ def test_two_of_four_hosts_rebuild_the_cluster_from_their_replicas_and_from_the_
     with ExitStack() as cleanup:
         output = recover(4, 1, "--from=archive")
         assert "Restored and compared" in output
-        assert "Log in as admin with its password of that time." in output, output
+        assert "Log in as admin with its password from the backup." in output, output
         restart_and_insert(3)
