@@ -78,7 +78,7 @@ def _remember(request: HttpRequest) -> bool:
 def _forget(request: HttpRequest) -> None:
     digest = _digest(request)
     for sent in SentForms.objects.filter(user=logged_in_user(request).pk):
-        sent.digests = [each for each in sent.digests if each != digest]
+        sent.digests = [kept for kept in sent.digests if kept != digest]
         sent.save()
 
 
