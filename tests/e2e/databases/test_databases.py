@@ -132,6 +132,29 @@ def test_a_request_with_a_key_happens_once_and_a_repeat_gets_the_first_outcome(
     assert testbed.balance("billing", 4) == before - 1
 
 
+STORE_KEY = """
+from django.contrib.auth.models import User
+from txstore.protocol.requests import Request, Statement
+from txstore.server.databases import transaction
+transaction.digests_of = lambda _: [{digest!r}]
+request = Request([Statement("SELECT 'first'")], key={key!r}, timeout_ms=60_000)
+transaction.transact(User.objects.get(username="alice"), request, ["billing"])
+"""
+
+
+@pytest.mark.parametrize(
+    "digest", ["a9d028f1d1493f4c7f37df608a9e1899", "7d87e01a81e4f5401f8ae0ad4636ce79"], ids=["0.4.0", "0.5.0"]
+)
+def test_a_key_of_an_earlier_release_is_recognized(testbed: DatabaseTestbed, alice: ApiClient, digest: str) -> None:
+    """That release has computed `digest` for this statement."""
+    statement = {"database": "billing", "sql": "SELECT $1::float8", "params": [1.5]}
+    key = str(uuid4())
+    testbed.web.manage("shell", "-c", STORE_KEY.format(digest=digest, key=key))
+    response = send(alice, statement, key=key)
+    assert (response.body.get("repeated"), response.body["results"][0]["rows"]) == (True, [["first"]]), response
+    check_problem(send(alice, statement | {"params": [2.5]}, key=key), 422, "key_reused")
+
+
 def test_a_repeat_returns_json_that_python_cannot_decode(alice: ApiClient) -> None:
     key = str(uuid4())
     sql = """SELECT '[1e999, "\\ud800"]'::json"""

@@ -15,7 +15,6 @@ An `Idempotency-Key` adds two statements. One contains a digest of the databases
 request with the same key is refused. The other contains their results, so that the store keeps them for a repeat.
 """
 
-import hashlib
 import random
 import time
 from collections.abc import Callable, Sequence
@@ -31,13 +30,22 @@ from txstore.atomic.coordinator import RetryState, two_phase_commit
 from txstore.atomic.databases import REGISTERED
 from txstore.atomic.decisions import Branch, DecisionRef, insert
 from txstore.client import Cluster
-from txstore.errors import BadRequest, Conflict, ExpectationFailed, NotFound, StoreError, TxnOutcome, Unavailable
+from txstore.errors import (
+    BadRequest,
+    Conflict,
+    ExpectationFailed,
+    KeyReused,
+    NotFound,
+    StoreError,
+    TxnOutcome,
+    Unavailable,
+)
 from txstore.protocol import ids
-from txstore.protocol.json_numbers import for_digest
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import DEFAULT_DATABASE, Reply, Request, Statement, TxnState
 from txstore.server import store
 from txstore.server.databases import commands, registry, sessions
+from txstore.server.databases.digests import digests_of
 from txstore.server.tracing import databases as tracing
 from txstore.transactions import TxnScope
 
@@ -69,14 +77,14 @@ class RequestBranch:
         user: int,
         local: Request,
         indexes: Sequence[int],
-        foreign: Any,
+        foreign: Sequence[tuple[str, int, Statement]],
         left_s: Callable[[], float],
     ) -> None:
         self._client = client
         self._local = local
         self._indexes = indexes
         self._left_s = left_s
-        self._digest = hashlib.blake2b(msgspec.msgpack.encode(for_digest(foreign)), digest_size=16).hexdigest()
+        self._digests = digests_of(foreign) if local.key else []  # the first one is sent
         self._user = user
         # Recovery needs a key to fence, so a request without an Idempotency-Key gets a random one.
         self._key = local.key or str(uuid4())
@@ -126,8 +134,15 @@ class RequestBranch:
         except NotFound:
             return False
         # The store knows the key. Only a request under that key fetches the stored reply, and has its digest compared.
-        self.reply = self._submit(self._local.key, [KEY_PROBE])
-        return True
+        while True:
+            try:
+                self.reply = self._submit(self._local.key, [KEY_PROBE])
+            except KeyReused:
+                if len(self._digests) == 1:
+                    raise
+                del self._digests[0]  # an earlier release may have stored the key
+            else:
+                return True
 
     def in_order(self) -> list[Any]:
         """Returns the results of all statements, or none if this is a repeat whose results were not kept."""
@@ -162,7 +177,7 @@ class RequestBranch:
         texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
         text = msgspec.json.encode(texts).decode()
         stored = text if len(text.encode()) <= MAX_STORED_BYTES else ""
-        return [Statement(TEXT, [self._digest]), Statement(TEXT, [stored], is_internal=True)]
+        return [Statement(TEXT, [self._digests[0]]), Statement(TEXT, [stored], is_internal=True)]
 
     def _collect_results(self, reply: Reply, before: int) -> None:
         """Keeps the store's results, and for a repeat also those of the databases.
@@ -223,7 +238,7 @@ class _DistributedTransaction:
         self._has_run = False  # the current attempt has run all statements of the databases, and is committing
         local = [index for index, name in enumerate(databases) if not name]
         request = replace(requested, statements=[requested.statements[index] for index in local])
-        foreign = [(name, index, *msgspec.structs.astuple(requested.statements[index])) for index, name in self._steps]
+        foreign = [(name, index, requested.statements[index]) for index, name in self._steps]
         self._branch = RequestBranch(
             store.on_behalf_of(user, dbname),
             user.pk,
