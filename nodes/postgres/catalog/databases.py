@@ -114,6 +114,15 @@ class DatabaseCatalog:
             self._apply(changed)
         self.outdated = set()
 
+    def use_database(self, committed: TableDef) -> None:
+        """Sets the entry of the database itself. If the layer has changed its privileges, that version counts."""
+        database = self._own.get(committed.name, committed)
+        if database_def(database).namespace != self._namespace:  # the layer has given its name to another one
+            database = committed
+        if database != self.entries.database:
+            self.entries.database = database
+            self._apply({})
+
     def _use_layer(self, layer: CatalogLayer) -> None:
         """Switches to another layer, and marks the names in which the two differ as outdated."""
         # A statement mostly changes the newest entries, and comparing the others is cheaper than hashing them.
@@ -198,8 +207,8 @@ class Catalogs:
             self._catalogs[namespace] = DatabaseCatalog(self._committed, namespace)
         catalog = self._catalogs[namespace]
         catalog.update(layer)
+        catalog.use_database(database)
         catalog.entries.version = self._version
-        catalog.entries.database = database
         catalog.entries.search_path = context.search_path
         return catalog
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import psycopg
 import pytest
@@ -432,3 +433,25 @@ def test_a_waiting_request_ends_with_its_token(cluster, shell, web, superuser):
         assert "has lost its token" in waiting.result().body["detail"]
         eventually(lambda: all("INSERT INTO queue" not in str(each.statements) for each in operator.running().running))
     assert superuser.execute("TABLE queue").fetchall() == []
+
+
+def test_a_change_of_a_databases_privileges_holds_at_once(sql, superuser):
+    superuser.execute(f"CREATE USER lea PASSWORD '{PASSWORD}'")
+    with sql.connect("lea") as lea:
+        for number in range(3):
+            superuser.execute("GRANT CREATE ON DATABASE txstore TO lea")
+            lea.execute(f"CREATE SCHEMA granted{number}")
+            superuser.execute("REVOKE CREATE ON DATABASE txstore FROM lea")
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                lea.execute(f"CREATE SCHEMA revoked{number}")
+
+
+@pytest.mark.parametrize("block", [nullcontext, psycopg.Connection.transaction])
+def test_default_privileges_add_up(block, superuser):
+    name = f"maker_{block.__name__}"
+    superuser.execute(f"CREATE ROLE {name}")
+    with block(superuser):
+        superuser.execute(f"ALTER DEFAULT PRIVILEGES FOR ROLE {name} REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC")
+        superuser.execute(f"ALTER DEFAULT PRIVILEGES FOR ROLE {name} GRANT SELECT ON TABLES TO readers")
+    query = "SELECT defaclobjtype FROM pg_default_acl WHERE defaclrole = %s::regrole ORDER BY 1"
+    assert superuser.execute(query, [name]).fetchall() == [("f",), ("r",)]
