@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from itertools import chain
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from msgspec import to_builtins
 
@@ -182,15 +182,15 @@ def _encode(request: FromClient) -> bytes:
     if len(payload) > MAX_CLIENT_BYTES:
         raise TooLarge(f"the request has {len(payload)} bytes; at most {MAX_CLIENT_BYTES} are allowed")
     # Each value takes at least one byte, so a shorter request needs no counting.
-    if len(payload) > MAX_VALUES and _count_values(to_builtins(request, builtin_types=[bytes])) > MAX_VALUES:
+    if len(payload) > MAX_VALUES and _count_values(request) > MAX_VALUES:
         raise TooLarge(f"the request has over {MAX_VALUES} values: split it, or send arrays and JSON as texts")
     return payload
 
 
-def _count_values(message: Any) -> int:
+def _count_values(request: FromClient) -> int:
     """Counts the items of nested lists, tuples and dicts, level by level. It stops once they exceed MAX_VALUES."""
     count = 0
-    level = [message]
+    level = [to_builtins(request, builtin_types=[bytes], enc_hook=repr)]  # what needs the hook is a single value
     while level:
         count += sum(map(len, level))
         values = chain.from_iterable(

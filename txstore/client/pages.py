@@ -13,6 +13,7 @@ import zlib
 import msgspec
 
 from txstore.errors import BadRequest
+from txstore.protocol.codec import plain_value
 from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, PageRequest, Reply, Request
 
 CURSOR = r"([1-9][0-9]{0,18})\.([0-9a-f]{8})\.([A-Za-z0-9_-]+)"
@@ -55,4 +56,5 @@ def _checksum(request: Request, shard: str) -> str:
     """Returns eight hex digits that tie a cursor to its query, parameters and shard. They catch mistakes,
     not forgery."""
     (statement,) = request.statements
-    return f"{zlib.crc32(msgspec.msgpack.encode((statement.sql, statement.params, shard), order='sorted')):08x}"
+    query = msgspec.msgpack.encode((statement.sql, statement.params, shard), enc_hook=plain_value, order="sorted")
+    return f"{zlib.crc32(query):08x}"

@@ -15,7 +15,7 @@ from txstore.protocol.frames import FrameError
 from txstore.protocol.json_numbers import JsonFloat, JsonInteger, for_message
 
 
-def _plain(value: Any) -> Any:
+def plain_value(value: Any) -> Any:
     """Converts a subclass of str, such as Django's SafeString, to a plain string, and a number with its digits."""
     if isinstance(value, JsonFloat | JsonInteger):
         return for_message(value)
@@ -34,7 +34,7 @@ class Codec[Message]:
 
     def __init__(self, types: Any, ext_hook: Callable[[int, memoryview], Any] | None = None) -> None:
         self._decoder: msgspec.msgpack.Decoder[Message] = msgspec.msgpack.Decoder(types, ext_hook=ext_hook)
-        self.encode = msgspec.msgpack.Encoder(enc_hook=_plain).encode  # returns the bytes of a message
+        self.encode = msgspec.msgpack.Encoder(enc_hook=plain_value).encode  # returns the bytes of a message
 
     def decode(self, data: bytes) -> Message:
         """Raises FrameError unless `data` is exactly one message of these types."""

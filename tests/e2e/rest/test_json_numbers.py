@@ -13,6 +13,7 @@ import pytest
 from nodes.gateway.dispatch.idempotency import idempotency_key_of
 from tests.support.rest import PATH, ApiClient, http_client
 from txstore import JsonFloat
+from txstore.client.exchange import MAX_VALUES
 from txstore.errors import BadRequest
 from txstore.protocol.json_numbers import parse_fraction
 from txstore.protocol.requests import Request, Statement
@@ -90,6 +91,17 @@ def test_the_python_client_writes_back_what_it_has_read(documents):
     ]
     with pytest.raises(BadRequest, match="no column"):
         documents.query("SELECT $1::jsonb", [[msgspec.msgpack.Ext(1, b'1, "more"')]])
+
+
+@pytest.mark.parametrize("number", [JsonFloat("1.10"), parse_fraction("1.10")])
+def test_they_can_be_parameters_of_pages_and_of_large_requests(documents, number):
+    insert = "INSERT INTO documents (id, doc) VALUES (1, $1), (2, $1), (3, $1) RETURNING length($2::text)"
+    documents.execute(insert, [{"a": number}, "x" * MAX_VALUES])
+    query = "SELECT id, doc ->> 'a' FROM documents WHERE doc = $1", [{"a": number}]
+    rows = list(page := documents.page(*query, page_rows=1))
+    while page.next:
+        rows += (page := documents.page(*query, cursor=page.next, page_rows=1))
+    assert sorted(rows) == [[id, "1.10"] for id in (1, 2, 3)]
 
 
 @pytest.mark.parametrize("text", ["1.10", "1e2", "0.10000000000000001", "0.0000001", "1e-400"])
