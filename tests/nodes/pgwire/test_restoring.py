@@ -546,6 +546,23 @@ def test_the_default_database_is_copied_without_the_users_and_stays_closed(serve
         assert clerk.execute("TABLE notes").fetchall() == [(1,)]
 
 
+def test_a_whole_restore_fails_if_the_nodes_have_dropped_what_it_has_built(admin, client, tmp_path):
+    drop_everything(client)
+    admin.execute("CREATE TABLE notes AS SELECT 1 AS id")
+    archive = back_up(client, tmp_path)
+    drop_everything(client)
+
+    def lose_the_databases(step: str, rows: int) -> None:
+        for name in hidden_names(client) if step == "publishing" else ():
+            client.submit(Request([Statement(f'DROP DATABASE "{name}"', is_restore=True)]))
+
+    target = Target(cluster=archive.timelines()[0].cluster)
+    with pytest.raises(BackupError, match="given it up"):
+        restore_from(client, archive, target, jobs=ParallelJobs(concurrency=1, show=lose_the_databases))
+    assert restore_from(client, archive, target).rows == 1
+    assert admin.execute("TABLE notes").fetchall() == [(1,)]
+
+
 def test_after_a_whole_restore_the_files_work_and_the_credentials_are_listed(server, admin, client, tmp_path):
     data_dir = DataDir(server.cluster.directory)
     old_token = data_dir.api_token()

@@ -9,6 +9,7 @@ import msgspec
 from txstore.client import Cluster, Transaction
 from txstore.client.transaction import NOT_OPEN
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge, TxnOutcome
+from txstore.protocol.namespaces import DATABASE_PREFIX
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     MAX_TIMEOUT_MS,
@@ -26,6 +27,7 @@ from txstore.server.backups.snapshot import Snapshot
 
 SCHEMA_CHANGE_MS = MAX_TIMEOUT_MS  # a foreign key checks all rows, so only `txn_timeout_ms` limits it
 BATCH_BYTES = 512 << 10  # of the catalog's entries that get their privileges in one request, which may change 1 MiB
+GIVEN_UP = "the restore has stood still for so long that the nodes have given it up"
 
 
 class Refused(BackupError):
@@ -55,6 +57,11 @@ class Destination(NamedTuple):
     def objects(self) -> dict[str, SchemaObject]:
         """Returns the committed objects by their local names."""
         return {obj.name: obj for obj in objects_in(self.cluster.definitions(TIMEOUT_S), self.namespace)}
+
+    def require_existence(self) -> None:
+        """Raises BackupError if the nodes have dropped this hidden database."""
+        if all(obj.name != DATABASE_PREFIX + self.name for obj in self.cluster.definitions(TIMEOUT_S)):
+            raise BackupError(GIVEN_UP)
 
     def run(self, requests: Iterable[list[str]]) -> None:
         """Runs each list of statements as one request. Raises Refused, or a StoreError that is not their fault."""

@@ -199,6 +199,8 @@ class _Publication:
             for hidden, built_in in self._moves:
                 if hidden.objects():
                     built_in._replace(txn=store.txn).run([[system_statement(MOVE_OBJECTS, (hidden.namespace, False))]])
+                # A database that the nodes have dropped has no objects either. What is moved is locked by now.
+                hidden.require_existence()
             store.run(self._requests)
             store.set_privileges(self._entries)
             if may_conflict:  # the moves have locked all names
