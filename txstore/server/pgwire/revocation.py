@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from django.contrib.auth.models import User
 
-from txstore.errors import Forbidden, StoreError
+from txstore.errors import StoreError
 from txstore.protocol.roles import Role
 from txstore.server.accounts import stamps
 from txstore.server.pgwire import users
@@ -81,13 +81,11 @@ def _outdated(sessions: list[Relay]) -> list[Relay]:
 
 
 def change_as[T](session: Relay, function: Callable[[], T]) -> T:
-    """Works like `follower.change`, unless the session is about to end. If it sets its user's password, it stays."""
+    """Works like `follower.change`. If the session sets its user's password, it stays."""
     user = session.account.id
     password = User.objects.filter(pk=user, is_active=True).values_list("password", flat=True)
 
     def change() -> tuple[T, str | None]:
-        if stamps.stamp_of(user) != session.stamp:
-            raise Forbidden("Your log-in is not valid any more. Nothing was changed.")
         before = password.first()
         result = function()
         return result, password.exclude(password=before).first()

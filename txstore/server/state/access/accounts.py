@@ -11,7 +11,7 @@ from functools import cache, cached_property
 from typing import Any, NamedTuple
 
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL
-from txstore.server.models import READ, WRITE
+from txstore.server.models import CREATE_DATABASE, READ, WRITE
 from txstore.server.state.tables import PERMISSION, Rows
 
 Row = dict[str, Any]
@@ -52,7 +52,13 @@ _LINKS = {
     "databases_database_groups": ("group_id", "database_id"),
 }
 _FIRST_ROLE = {"user_id": FIRST_USER, "group_id": FIRST_GROUP}
-_IMPLIED_ROLES: dict[str | int, int] = {READ: READ_ALL, WRITE: ADMIN}  # by permission, as in state/roles.py
+# The members of a role with one of these rights get the second one in SQL (state/roles.py).
+_PASSED_ON = {
+    Right(RightKind.PERMISSION, READ): Right(RightKind.ROLE, READ_ALL),
+    Right(RightKind.PERMISSION, WRITE): Right(RightKind.ROLE, ADMIN),
+    SUPERUSER: Right(RightKind.ROLE, ADMIN),
+    Right(RightKind.PERMISSION, CREATE_DATABASE): Right(RightKind.PERMISSION, CREATE_DATABASE),  # by SET ROLE
+}
 ROLE_TABLES = frozenset({USERS, GROUPS, ROLE_OPTIONS, DATABASES, *_LINKS})
 
 
@@ -106,13 +112,14 @@ class Accounts:
         """
         rights = {Right(RightKind.ROLE, role), *self.direct_rights[role]}
         for group in _roles_in(rights) if role in self.users else ():
-            rights |= self.direct_rights[group]
+            if group >= FIRST_GROUP:
+                rights |= self.direct_rights[group]
         reached = set[int]()
         while pending := _roles_in(rights) - reached:
             reached |= pending
-            for kind, key in [right for id in pending for right in self.direct_rights[id]]:
-                if kind == RightKind.ROLE or key in _IMPLIED_ROLES:
-                    rights.add(Right(RightKind.ROLE, _IMPLIED_ROLES.get(key, key)))
+            for right in [right for id in pending for right in self.direct_rights[id]]:
+                if right.kind == RightKind.ROLE or right in _PASSED_ON:
+                    rights.add(_PASSED_ON.get(right, right))
         return rights
 
     def title(self, role: int) -> str:

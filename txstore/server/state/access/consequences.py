@@ -1,13 +1,14 @@
 """Ends the sessions and tokens that must not survive a change of access, in the transaction of that change.
 
-*Invariant*: a token is revoked together with the token that has made it.
+*Invariant*: a token is revoked together with the token that has made it. If it belongs to another user, it also ends
+when the maker's user is no longer an active superuser.
 """
 
 from knox.models import AuthToken
 
 from txstore.server.accounts import actors, stamps, tokens
 from txstore.server.models import TokenMaker
-from txstore.server.state.access.accounts import TOKENS, USERS, Transition
+from txstore.server.state.access.accounts import TOKENS, USERS, Row, Transition
 
 
 def apply(transition: Transition, actor: actors.Actor) -> None:
@@ -22,9 +23,21 @@ def apply(transition: Transition, actor: actors.Actor) -> None:
             stamps.renew(new["id"])
         if has_new_password and not actors.keeps_tokens.get():
             revoked |= {token["digest"] for token in transition.before.all(TOKENS) if token["user_id"] == new["id"]}
+        if _is_active_superuser(old) and not _is_active_superuser(new):
+            revoked |= _made_for_others(new["id"])
     if ended := tokens.with_descendants(revoked):
         AuthToken.objects.filter(pk__in=ended).delete()
         TokenMaker.objects.filter(pk__in=ended).delete()
+
+
+def _is_active_superuser(user: Row) -> bool:
+    return bool(user["is_active"] and user["is_superuser"])
+
+
+def _made_for_others(user: int) -> set[str]:
+    """Returns the digests of other users' tokens that a token of this user has made."""
+    own = AuthToken.objects.filter(user=user).values("pk")
+    return set(TokenMaker.objects.filter(maker__in=own).exclude(token__in=own).values_list("token", flat=True))
 
 
 def _record_new_tokens(transition: Transition, actor: actors.Actor) -> None:
