@@ -124,7 +124,7 @@ class DeadlockHandler:
                     lock = describe_named_lock(edge.key)
                     statement = ""
                 else:
-                    table = self._gateway.catalog.table_of(edge.table)
+                    table = self._gateway.catalog.table_of(abs(edge.table))  # it may be a `definition_id`
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))
                     statement = self._statement_of(edge.waiter)
                 detail = edge.waiter, edge.blocker, lock, statement

@@ -112,7 +112,7 @@ def _of_locks(driver: Driver) -> Iterator[Sample]:
             waiters += len(group.lock_waits.waiters)
             longest.append(group.lock_waits.longest_blocking(participant))
     seconds, table_id = max(longest)
-    table = driver.catalog.table_of(table_id) if seconds else None
+    table = driver.catalog.table_of(abs(table_id)) if seconds else None  # it may be a `definition_id`
     yield sample("txstore_lock_blocking_seconds", seconds, table="" if table is None else table.name)
     yield sample("txstore_locks_held", held)
     yield sample("txstore_lock_waiters", waiters)

@@ -342,7 +342,7 @@ def _table_lock(participant: Participant, table_id: int, mode: Mode) -> TableLoc
 
 def _namespace(participant: Participant, resource: Resource) -> str:
     """Returns the namespace of the table that a locked resource belongs to."""
-    table = participant.state.engine.table(resource[0])
+    table = participant.state.engine.table(abs(resource[0]))  # it may be a `definition_id`
     return "" if table is None else namespace_of(table.name)
 
 

@@ -21,8 +21,8 @@ from txstore.protocol.restoring import restore_of
 from txstore.protocol.roles import FIRST_USER
 
 
-async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
-    """Logs what the schema changes of `txn` have done. Raises the StoreError that the client should get.
+async def log_grants(txn: SchemaTxn, origin: Origin, authors: set[int], deadline: int) -> None:
+    """Logs what the schema changes of `txn` have done, as the roles `authors`. Raises the client's StoreError.
 
     A cluster without roles has no servers, and so no audit log.
     """
@@ -38,7 +38,9 @@ async def log_grants(txn: SchemaTxn, origin: Origin, deadline: int) -> None:
         return {database_def(database).namespace: database.short_name for database in listed}
 
     roles = Roles(roles_entry)
-    changes = grant_changes(entries, catalog.table_of, roles, lambda namespace: databases().get(namespace, namespace))
+    changes = grant_changes(
+        entries, catalog.table_of, roles, authors, lambda namespace: databases().get(namespace, namespace)
+    )
     # What a restore does in its hidden databases may never be published. It has an entry of its own.
     if not changes or _are_hidden(entries, catalog.objects):
         return

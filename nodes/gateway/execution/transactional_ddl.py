@@ -46,6 +46,7 @@ class TransactionalDdl:
         self._txn = SchemaTxn(gateway, access, user)
         self._changer: SchemaChanger | None = None  # the newest one
         self._origin = Origin(VIA_CLIENT, "")  # of the newest change that a client has sent
+        self._authors = set[int]()  # the roles as which its changes have run
 
     @property
     def rows_read(self) -> int:
@@ -89,7 +90,7 @@ class TransactionalDdl:
         names = ", ".join([entry.sql_name for entry in entries if entry.on_commit == OnCommit.DROP])
         if names and (context := self.access.temp_context) is not None:
             await self._change([Statement(f"DROP TABLE {names} CASCADE", context=context)], 0, deadline)
-        await log_grants(self._txn, self._origin, deadline)
+        await log_grants(self._txn, self._origin, self._authors, deadline)
         await self._txn.publish(deadline)
 
     async def _change(self, statements: list[Statement], now_us: int, deadline: int, is_alone: bool = False) -> DdlPlan:
@@ -97,6 +98,7 @@ class TransactionalDdl:
         first = statements[0]
         self.access.note_context(first.context)
         self._origin = first.origin or self._origin
+        self._authors.add(first.context.role_id)
         written = self.access.written
         request = ddl_request(self.gateway, statements, first.now_us or now_us, deadline, is_alone=is_alone)
         self._changer = changer = SchemaChanger(self._txn, request, deadline)

@@ -9,7 +9,7 @@ privileges and restores have done, and nothing that was rolled back.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -39,32 +39,34 @@ def grant_changes(
     entries: Sequence[TableDef],
     committed: Callable[[int], TableDef | None],
     roles: Roles,
+    authors: Container[int],
     database_of: Callable[[str], str],
 ) -> list[AccessChange]:
     """Returns a change for each of the new `entries` whose owner or privileges differ from the `committed` ones.
 
-    `database_of` returns the name of the database with a namespace.
+    `authors` are the roles as which the transaction has run its changes. `database_of` returns the name of the database
+    with a namespace.
     """
     changes = []
     for entry in entries:
         if entry.kind not in _OWNER_DEFAULTS or entry.job_id or temporary.schema_of(entry.name):
             continue
-        old = _predecessor(entry, committed)
+        old = _predecessor(entry, committed, authors)
         if old.privileges != entry.privileges and (details := "; ".join(_differences(old, entry, roles))):
             place = "" if entry.kind == EntryKind.DATABASE else f" in {database_of(namespace_of(entry.name))}"
             changes.append(AccessChange(f"change privileges of {entry.kind} {entry.sql_name}{place}", details))
     return changes
 
 
-def _predecessor(entry: TableDef, committed: Callable[[int], TableDef | None]) -> TableDef:
+def _predecessor(entry: TableDef, committed: Callable[[int], TableDef | None], authors: Container[int]) -> TableDef:
     """Returns the entry as it was before the transaction, or a new one as it would be without any grant."""
     for id in (entry.id, *([entry.origin.table] if entry.origin else [])):
         if (old := committed(id)) is not None and not old.job_id:
             return old
     if entry.local_name == PUBLIC_SCHEMA:
         return public_schema(lambda name: None, namespace_of(entry.name))
-    # A new schema or database is often made for another role, which is how that role gets its access.
-    is_given = entry.kind in (EntryKind.SCHEMA, EntryKind.DATABASE)
+    # An object that is made for another role gives that role access, as a new schema or database often does.
+    is_given = entry.kind in (EntryKind.SCHEMA, EntryKind.DATABASE) or entry.privileges.owner not in authors
     return replace(entry, privileges=Privileges() if is_given else Privileges(entry.privileges.owner))
 
 

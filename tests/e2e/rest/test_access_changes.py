@@ -220,6 +220,18 @@ def test_a_token_makes_none_that_outlives_it(shell, web):
     assert [works(api) for api in (first, parent, child, grandchild)] == [True, False, False, False]
 
 
+@pytest.mark.parametrize("loss", ["NOLOGIN", "NOSUPERUSER"])
+def test_a_token_for_another_user_ends_with_the_status_of_its_maker(loss, shell, web, superuser):
+    name = f"chief_{loss.lower()}"
+    superuser.execute(f"CREATE USER {name} SUPERUSER")
+    first = new_token(shell, web, name)
+    own, _ = make_token(web, first)
+    foreign, _ = make_token(web, own, user="admin")
+    superuser.execute(f"ALTER USER {name} {loss}")
+    superuser.execute(f"ALTER USER {name} LOGIN NOSUPERUSER")
+    eventually(lambda: (works(own), works(foreign)) == (True, False))
+
+
 def test_rotating_the_admin_token_revokes_what_it_has_made_unless_told_otherwise(cluster, shell, web):
     def rotate(*options):
         made, _ = make_token(web, ApiClient(web.address, DataDir(cluster.directory).api_token()))
@@ -273,6 +285,24 @@ def test_nobody_gives_or_takes_over_a_right_that_they_lack(shell, web, superuser
         ("helpdesk", "admin", HERE, "change user gus", "gets role readers"),
         ("helpdesk", "admin", HERE, "change user gus", "new password"),
     ]
+
+
+@pytest.mark.parametrize("option", ["SUPERUSER", "CREATEDB"])
+def test_nobody_joins_a_group_that_is_a_member_of_a_stronger_user(option, shell, web, superuser):
+    name = option.lower()
+    pk = new_user(shell, f"{name}_desk", ["readers"], ["change_user"])
+    superuser.execute(f"CREATE USER {name}_user {option}")
+    superuser.execute(f"CREATE ROLE {name}_group IN ROLE {name}_user")
+    group = pk_of(shell, "Group", name=f"{name}_group")
+    page = edit(browser_of(web, f"{name}_desk"), pk, f"{name}_desk", groups=group)
+    superuser.execute(f"DROP USER {name}_user")
+    assert "which you lack" in page
+
+
+def test_a_member_of_a_superusers_role_cannot_give_that_status(shell, web, superuser):
+    pk = new_user(shell, "deputy", ["readers"], ["change_user"])
+    superuser.execute("GRANT admin TO deputy")
+    assert "would have the superuser status" in edit(browser_of(web, "deputy"), pk, "deputy", is_superuser="on")
 
 
 def test_the_last_superuser_stays(shell, admin, superuser):
@@ -380,6 +410,21 @@ def test_grants_are_logged_however_they_are_made_and_only_if_they_commit(
         ("table bills in txstore", "revoke DELETE, SELECT, UPDATE (sum) from clerks"),
         ("table bills in txstore", "owned by clerks"),
     ]
+
+
+def test_a_new_table_is_logged_only_if_it_is_given_away(superuser, log):
+    superuser.execute("CREATE ROLE heirs")
+    log.new()
+    superuser.execute("CREATE TABLE kept (id int); CREATE TABLE given AS TABLE kept; ALTER TABLE given OWNER TO heirs")
+    assert [entry[3:] for entry in log.new()] == [("change privileges of table given in txstore", "owned by heirs")]
+
+
+def test_a_revoke_that_times_out_names_its_table(sql, superuser):
+    superuser.execute("CREATE TABLE busy (id int); GRANT SELECT ON busy TO operators; SET lock_timeout = 100")
+    with sql.connect() as other, other.transaction():
+        other.execute("GRANT INSERT ON busy TO readers")
+        with pytest.raises(psycopg.errors.LockNotAvailable, match='in relation "busy"'):
+            superuser.execute("REVOKE SELECT ON busy FROM operators")
 
 
 def test_no_grant_of_a_large_change_is_left_out(superuser, log):
