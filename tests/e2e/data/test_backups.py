@@ -454,6 +454,28 @@ def test_an_older_cluster_does_not_stand_in_for_one_without_a_full_backup(source
         restore_from(source, archive)
 
 
+def test_a_failed_restore_does_not_make_a_new_cluster_a_rival_of_the_old_one(
+    source: Cluster, target: Cluster, archive: Archive
+) -> None:
+    run(source, "CREATE TABLE notes AS SELECT 1 AS id")
+    dump.back_up(source, archive, JOBS)
+    _, log = start_log(target, archive)
+
+    def fail(step: str, rows: int) -> None:
+        if step == "publishing":
+            log.extend()
+            dump.back_up(target, archive, JOBS)
+            raise BackupError("interrupted")
+
+    with pytest.raises(BackupError, match="interrupted"):
+        restore_from(target, archive, jobs=ParallelJobs(concurrency=1, show=fail))
+    log.extend()
+    assert restore_from(target, archive).rows == 1
+    log.extend()
+    with pytest.raises(BackupError, match="several clusters"):
+        restore_from(target, archive)
+
+
 def test_a_new_empty_cluster_does_not_stand_in_for_a_time_after_the_end(source: Cluster, archive: Archive) -> None:
     run(source, "CREATE TABLE notes (id int)")
     old = LogWriter(lambda: source, Timeline(archive, "0badcafe" * 4), "test")

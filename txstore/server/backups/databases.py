@@ -74,6 +74,11 @@ class Database(NamedTuple):
         return Database(name, replace(entry, script="; ".join(script)), objects)
 
 
+def is_hidden_database(obj: SchemaObject) -> bool:
+    """Returns whether this is the entry of a restore's hidden database, or a marker, which has the same `sql_name`."""
+    return obj.kind == schema.DATABASE and bool(restore_of(obj.sql_name[1:-1]))
+
+
 def by_database(definitions: list[SchemaObject]) -> dict[str, Database]:
     """Returns the databases by name, each with its objects.
 

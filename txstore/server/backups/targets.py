@@ -12,9 +12,10 @@ from dataclasses import dataclass
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, namespace_of
 from txstore.server.backups import dump, schema, stalls, transactions
 from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Timeline
+from txstore.server.backups.databases import is_hidden_database
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot, replay
 
@@ -180,16 +181,16 @@ def _check_end(inventory: Inventory) -> None:
 
 
 def _is_unused(inventory: Inventory) -> bool:
-    """Returns whether the cluster has never had an object of a user.
+    """Returns whether the cluster has never had an object of a user. What a restore has not published does not count.
 
     The segments' row counts name their tables, so this works without a full backup too.
     """
-    files = inventory.files.values()
-    names = (name for segment in inventory.timeline.read_all(files, Segment) for name in _names_in(segment))
     built_in = {DATABASE_PREFIX + name for name in BUILT_IN}
-    return all(name in built_in or not schema.is_users_name(name) for name in names)
-
-
-def _names_in(segment: Segment) -> set[str]:
-    """Returns the names of the objects that the segment defines, and of the tables whose rows it changes."""
-    return {version.object.name for version in segment.definitions}.union(*segment.counts.values())
+    hidden: set[str] = set()  # namespaces; a database that was published shows by its new name
+    for segment in inventory.timeline.read_all([file for _, file in sorted(inventory.files.items())], Segment):
+        objects = [version.object for version in segment.definitions]
+        hidden.update(obj.namespace for obj in objects if is_hidden_database(obj))
+        names = {obj.name for obj in objects if not is_hidden_database(obj)}.union(*segment.counts.values())
+        if any(schema.is_users_name(name) and namespace_of(name) not in hidden for name in names - built_in):
+            return False
+    return True

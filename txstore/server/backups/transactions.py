@@ -21,6 +21,7 @@ from txstore.protocol.restoring import restore_of
 from txstore.protocol.versions import DefinitionVersion
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
+from txstore.server.backups.databases import is_hidden_database
 from txstore.server.backups.terminal import one_line
 
 SEARCH_S = 1.0  # the time spent on ids for each segment, which is not written until then
@@ -162,12 +163,12 @@ def _table_names(segment: Segment) -> set[str]:
 def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
 
-    # A restore's databases are hidden. The marker that takes the place of a dropped one still has its `sql_name`.
+    # A restore's databases are hidden. A staged marker takes the place of one that is dropped.
     hidden = {namespace for namespace, name in segment.databases.items() if restore_of(name)}
     hidden |= {
         version.object.namespace
         for version in segment.definitions
-        if version.object.kind == schema.DATABASE and version.is_staged and restore_of(version.object.sql_name[1:-1])
+        if version.is_staged and is_hidden_database(version.object)
     }
 
     def is_shown(name: str) -> bool:
