@@ -6,6 +6,7 @@ after the upgrade (nodes/gateway/execution/ddl/conversion.py), and a restore doe
 - A call that an overload could take over gets a name that only its own function has. A call has the exact types of its
   arguments, so only that of a polymorphic function is at risk. A built-in function gets its schema. A user's function
   gets a copy under a new name, if the overload belongs to another role.
+- A definition that cannot be made safe in these ways is `Unconvertible`, and nobody loads it.
 
 What an object `needs` tells which functions it has called when it was created. The texts are those that PostgreSQL has
 printed, and all positions in them count bytes.
@@ -65,8 +66,12 @@ _POLYMORPHIC_BUILT_INS = re.findall(r"\w+", """
     record_image_ge record_image_gt record_image_le record_image_lt record_image_ne record_le record_lt record_ne
     row_to_json textanycat to_json to_jsonb trim_array unnest upper upper_inc upper_inf width_bucket
 """)  # fmt: skip
-_ALSO_OF_EXTENSIONS = ("min", "max")  # citext has these too
-_POLYMORPHIC = re.compile(r"[(, ]any(element|array|nonarray|enum|range|multirange|compatible\w*)[,)]")
+# A call of these names may mean a function of the extension, and may be polymorphic.
+_MEMBERS = {"citext (extension)": ("min", "max"), "hstore (extension)": ("hstore", "populate_record")}
+_NAMES_AT_RISK = frozenset(_POLYMORPHIC_BUILT_INS).union(*_MEMBERS.values())
+_POLYMORPHIC = re.compile(r"[(, ](record|any(element|array|nonarray|enum|range|multirange|compatible\w*))(\[\])?[,)]")
+_NESTED_VALUE = re.compile(r"\s*[{(\[]")  # how the text of an array or a record begins
+_NESTED_CONSTANT = re.compile(r"'[{(\[]")
 _NAME = rb'(?:(?:"[^"]*")+|[^\s.,()"]+)'
 _QUALIFIED_NAME = re.compile(rb"%s(?:\.%s)?" % (_NAME, _NAME))
 _STRING = re.compile(rb"E?(?:'[^']*')+")
@@ -74,6 +79,10 @@ _MAX_STEM_BYTES = 48  # leaves room for the suffix of a copy within the 63 bytes
 
 _Name = tuple[str, str, str]  # the namespace of a database, a schema, and a name in that
 _Edit = tuple[int, re.Pattern[bytes], str]  # the text that matches at this position is replaced
+
+
+class Unconvertible(Exception):
+    """A definition cannot be made safe. The message says why."""
 
 
 class _Type(NamedTuple):
@@ -95,7 +104,8 @@ class _Type(NamedTuple):
 class Converter:
     """Converts definitions among `objects`.
 
-    `copies` has the functions that the converted objects need in addition. Each has the id of its original.
+    `copies` has the functions that the converted objects need in addition. Each has the id of its original. The methods
+    that convert raise Unconvertible.
     """
 
     def __init__(self, objects: Iterable[SchemaObject]) -> None:
@@ -109,12 +119,28 @@ class Converter:
         for obj in self._objects.values():
             if obj.kind in (*_ROUTINES, *_TYPES) and obj.sql_name:
                 self._named[_name_of(obj)].append(obj)
+        self._overloaded: dict[str, set[str]] = defaultdict(set)  # the names that calls may lose, by namespace
+        for (namespace, _, name), namesakes in self._named.items():
+            if name in _NAMES_AT_RISK or len(namesakes) > 1:
+                self._overloaded[namespace].add(name.replace('"', '""'))
+
+    def may_change(self, obj: SchemaObject) -> bool:
+        """Returns False if the object certainly stays as it is. That is quick, and true of nearly all."""
+        if any(name in obj.script for name in self._overloaded[namespace_of(obj.name)]):
+            return True
+        has_stored_result = obj.kind == "index" or " GENERATED ALWAYS AS (" in obj.script
+        return has_stored_result and _NESTED_CONSTANT.search(obj.script) is not None
 
     def convert(self, obj: SchemaObject) -> SchemaObject:
         """Returns the object with its new script, and with what that needs."""
-        contested = [routine for routine in self._needs(obj, _ROUTINES) if self._is_contested(obj, _name_of(routine))]
-        renamed = {routine.name: self._copy(routine.name).name for routine in contested}
+        if not self.may_change(obj):
+            return obj
         script = self._rewritten(obj, obj.script, has_stored_result=False)
+        renamed = {
+            routine.name: self._copy(routine.name).name
+            for routine in self._needs(obj, _ROUTINES)
+            if self._pinned(obj, _name_of(routine)) is not None
+        }
         return replace(obj, script=script, needs=[renamed.get(name, name) for name in obj.needs])
 
     def expression(self, obj: SchemaObject, sql: str, has_stored_result: bool) -> str:
@@ -141,17 +167,38 @@ class Converter:
         # An aggregate names its functions in options such as SFUNC, which the grammar takes for types.
         options = [option for option in nodes_in(tree, "DefElem") if option["defname"].endswith("func")]
         calls += [(type["names"], type["location"]) for type in nodes_in(options, "TypeName")]
-        needed = {_name_of(routine): routine for routine in self._needs(obj, _ROUTINES)}
         for parts, position in calls:
             name = _name_in(namespace_of(obj.name), _words(parts))
-            if name in needed and self._is_contested(obj, name):
-                yield position, _QUALIFIED_NAME, Identifier(*_name_of(self._copy(needed[name].name))[1:]).as_string()
-            elif name not in needed and len(parts) == 1 and self._is_overloaded_built_in(obj, name):
-                yield position, _QUALIFIED_NAME, Identifier("pg_catalog", name[2]).as_string()
+            if (pinned := self._pinned(obj, name)) is not None:
+                yield position, _QUALIFIED_NAME, pinned.as_string()
 
-    def _is_overloaded_built_in(self, obj: SchemaObject, name: _Name) -> bool:
-        may_be_member = name[2] in _ALSO_OF_EXTENSIONS and bool(self._needs(obj, ("extension",)))
-        return name[2] in _POLYMORPHIC_BUILT_INS and bool(self._named.get(name)) and not may_be_member
+    def _pinned(self, obj: SchemaObject, name: _Name) -> Identifier | None:
+        """Returns the name by which a call keeps its function, or None if its present name will do."""
+        if not (namesakes := self._named.get(name)):
+            return None
+        called = [namesake for namesake in namesakes if namesake.kind in _ROUTINES and namesake.name in obj.needs]
+        owners = {function.privileges.owner for function in called}
+        may_be_built_in = name[1] == "public" and name[2] in _POLYMORPHIC_BUILT_INS
+        may_be_member = any(
+            name[2] in _MEMBERS.get(needed.local_name, ()) for needed in self._needs(obj, ("extension",))
+        )
+        is_contested = self._is_contested(obj, name)
+        if may_be_member or (may_be_built_in and called) or (is_contested and len(owners) > 1):
+            # Only the types of its arguments tell what this call means, so no name can pin it.
+            trusted = {ADMIN, self._owner(obj), *owners}
+            for rival in namesakes:
+                if rival.name not in obj.needs and rival.privileges.owner not in trusted:
+                    raise Unconvertible(
+                        f"the {rival.kind} {rival.sql_name} could take over its call: rename or drop that"
+                    )
+            return None
+        if is_contested:
+            return Identifier(*_name_of(self._copy(called[0].name))[1:])
+        return Identifier("pg_catalog", name[2]) if may_be_built_in else None
+
+    def _owner(self, obj: SchemaObject) -> int:
+        owned = self._objects.get(obj.needs[0], obj) if obj.kind in ("index", "trigger") and obj.needs else obj
+        return owned.privileges.owner
 
     def _is_contested(self, obj: SchemaObject, name: _Name) -> bool:
         """Returns whether the object calls a polymorphic function of this name, which another role has overloaded."""
@@ -196,7 +243,12 @@ class Converter:
         if not type.is_array:
             fields = _load("record", text) or [None]  # the text of a single NULL is ()
             parts = self._parts(type)
-            values = map(self._constructor, fields, parts, strict=True) if parts else map(_literal, fields)
+            if len(parts) == len(fields):
+                values = list(map(self._constructor, fields, parts, strict=True))
+            elif any(_NESTED_VALUE.match(field or "") for field in fields):
+                raise Unconvertible(f"its constant of the type {type.sql} may have a domain: write ROW(…)")
+            else:
+                values = list(map(_literal, fields))
             return f"ROW({', '.join(values)})::{type.sql}"
         base = self._base_type(type.element)
         if not base.is_array and not self._has_domain(base):
@@ -231,8 +283,21 @@ class Converter:
         if (definition := self._definition(type)) is None:
             return False
         parts = self._parts(type)
-        is_view = definition.kind != "type" and not parts
-        return definition.kind == "domain" or is_view or any(self._has_domain(part.element) for part in parts)
+        if definition.kind != "type" and not parts:  # a view
+            return self._needs_domain(definition.name)
+        return definition.kind == "domain" or any(self._has_domain(part.element) for part in parts)
+
+    def _needs_domain(self, name: str) -> bool:
+        """Returns whether an object needs a domain, directly or not."""
+        reached = {name}
+        pending = [name]
+        while pending:
+            if (obj := self._objects.get(pending.pop())) is not None:
+                if obj.kind == "domain":
+                    return True
+                pending += set(obj.needs) - reached
+                reached.update(obj.needs)
+        return False
 
 
 def nodes_in(tree: Node | list[Node], kind: str) -> Iterator[Node]:

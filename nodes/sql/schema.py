@@ -349,6 +349,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     a shard's SQLite table, so only that shard's own definition has any (nodes/storage/sqlite/layout.py).
     `defined_in` is the version since which only its privileges have changed, or 0 if its last change did more.
     An entry `is_old` if a version before 0.6.0 has described it, and it was not converted since (nodes/conversion.py).
+    An index `has_old_keys` from that conversion of its text until it is built again.
     """
 
     id: int
@@ -377,6 +378,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     ancestry: Ancestry | None = None
     defined_in: int = 0
     is_old: bool = True
+    has_old_keys: bool = False
 
     def __hash__(self) -> int:
         """Hashes only the id and the version, which is fast, and works even if the default of a column cannot be

@@ -37,7 +37,7 @@ def schema_object(stored: TableDef) -> SchemaObject:
         shard_by,
         namespace,
         entry.privileges,
-        entry.is_old,
+        entry.is_old or entry.has_old_keys,
     )
 
 
@@ -56,7 +56,7 @@ def _stored_columns(entry: TableDef) -> list[StoredColumn]:
         # A backup holds the rows of an index only if a routine of a user may have computed its keys.
         may_call_routine = entry.calls_routine or entry.detail is None  # a copy's staged index has no `detail`
         has_rows = len(entry.primary_key) > 1  # its keys and the tie (gather/indexes.py)
-        return [StoredColumn("keys", 1, None)] if may_call_routine and has_rows else []
+        return [StoredColumn("keys", 1, None)] if may_call_routine and has_rows and not entry.has_old_keys else []
     return [
         StoredColumn(
             column.name,

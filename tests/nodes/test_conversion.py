@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
-from nodes.conversion import Converter
+from nodes.conversion import Converter, Unconvertible
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.roles import FIRST_USER, Privileges
 
@@ -24,8 +24,10 @@ TYPES = [
     described("mood", "type", "CREATE TYPE mood AS ENUM ('ok')"),
     described("single", "type", "CREATE TYPE single AS (c code)"),
     described("nest", "type", "CREATE TYPE nest AS (c code[], s single, m mood, t text)"),
-    described("rows", "table", "CREATE TABLE rows (id integer, c s.inner)"),
-    described("seen", "view", "CREATE VIEW seen AS SELECT id, c FROM rows"),
+    described("rows", "table", "CREATE TABLE rows (id integer, c s.inner)", "s.inner"),
+    described("seen", "view", "CREATE VIEW seen AS SELECT id, c FROM rows", "rows"),
+    described("listed", "view", "CREATE VIEW listed AS SELECT ARRAY[c] FROM seen", "seen"),
+    described("plain", "view", "CREATE VIEW plain AS SELECT ARRAY[1]"),
 ]
 INDEX = described("i", "index", "")
 
@@ -58,7 +60,14 @@ def test_a_constant_keeps_its_value_and_is_read_without_its_domain(db, constant)
     db.execute(f"CREATE TABLE t (id int); CREATE INDEX ON t ((CASE WHEN id > 0 THEN ({converted}) IS NULL END))")
 
 
-@pytest.mark.parametrize("sql", ["'{ok}'::mood[]", "'ab'::code", "'{1}'::integer[]", "lower('ü'::text)", "not sql ("])
+def test_a_domain_within_a_field_of_a_view_is_not_let_through():
+    with pytest.raises(Unconvertible, match="may have a domain"):
+        Converter(TYPES).expression(INDEX, "'({ab})'::listed", has_stored_result=True)
+
+
+@pytest.mark.parametrize(
+    "sql", ["'({1})'::plain", "'{ok}'::mood[]", "'ab'::code", "'{1}'::integer[]", "lower('ü'::text)", "not sql ("]
+)
 def test_other_texts_stay(sql):
     assert Converter(TYPES).expression(INDEX, sql, has_stored_result=True) == sql
 

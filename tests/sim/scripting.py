@@ -12,7 +12,14 @@ from tests.sim.workloads.operations import Operation, Steps, as_received, statem
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp, TxnRequest
-from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Statement
+from txstore.protocol.requests import (
+    DEFAULT_CONTEXT,
+    Isolation,
+    NamedLockWait,
+    OpenTxnInfo,
+    Statement,
+    StatementContext,
+)
 
 
 def until(simulation: Simulation, condition: Callable[[], Any]) -> None:
@@ -21,6 +28,21 @@ def until(simulation: Simulation, condition: Callable[[], Any]) -> None:
             return
         simulation.cluster.run(MS)
     raise AssertionError("it has not happened within 20 s")
+
+
+def send(simulation: Simulation, sql: str, context: StatementContext = DEFAULT_CONTEXT, as_of: int = 0) -> Operation:
+    operation = Operation(len(simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
+    operation.request.statements[0].context = context
+    operation.request.as_of = str(as_of or "")
+    return simulation.send(operation, b"")
+
+
+def run(simulation: Simulation, *arguments: Any) -> Any:
+    """Returns the rows, or the code of the error."""
+    operation = send(simulation, *arguments)
+    until(simulation, lambda: operation.response)
+    response: Any = operation.response
+    return response.info.sqlstate if isinstance(response, StoreError) else as_received(response.results)[0].rows
 
 
 def wait_for_response(simulation: Simulation, operation: Operation) -> Any:

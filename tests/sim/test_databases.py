@@ -22,11 +22,10 @@ from tests.nodes.core.txn.fakes import select
 from tests.nodes.core.txn.spilling_shard import TXN, SpillingShard
 from tests.nodes.storage.bank import ACCOUNTS
 from tests.sim.env.timeline import MS, SECOND
-from tests.sim.scripting import SqlTransaction, until, wait_for_response
+from tests.sim.scripting import SqlTransaction, run, send, until, wait_for_response
 from tests.sim.simulation import Simulation
-from tests.sim.workloads.operations import Operation, as_received
-from txstore.errors import StoreError
-from txstore.protocol.requests import DEFAULT_CONTEXT, StatementContext
+from tests.sim.workloads.operations import as_received
+from txstore.protocol.requests import StatementContext
 from txstore.server.moving.access import Access, access_change
 
 TENANT = StatementContext(search_path=("tenant", "public"))
@@ -40,21 +39,6 @@ def simulation() -> Iterator[Simulation]:
     with closing(found.cluster):
         found.set_up()
         yield found
-
-
-def send(simulation: Simulation, sql: str, context: StatementContext = DEFAULT_CONTEXT, as_of: int = 0) -> Operation:
-    operation = Operation(len(simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
-    operation.request.statements[0].context = context
-    operation.request.as_of = str(as_of or "")
-    return simulation.send(operation, b"")
-
-
-def run(simulation: Simulation, *arguments: Any) -> Any:
-    """Returns the rows, or the code of the error."""
-    operation = send(simulation, *arguments)
-    until(simulation, lambda: operation.response)
-    response: Any = operation.response
-    return response.info.sqlstate if isinstance(response, StoreError) else as_received(response.results)[0].rows
 
 
 def run_outdated(simulation: Simulation, sql: str, context: StatementContext) -> Any:

@@ -17,6 +17,7 @@ from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from nodes.core.limits import MAX_BYTES, bytes_of
+from nodes.core.replicated_log import TICK_MS
 from nodes.core.work import Work
 from nodes.gateway.base.authorizer import AccessLevel, Authorizer
 from nodes.gateway.base.catalog import Catalog
@@ -34,6 +35,7 @@ from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound.evaluation import FALLBACKS
 from nodes.sql.bound.writes import UpdateRun
+from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement, BoundUpdate, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
@@ -43,7 +45,7 @@ from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
-from txstore.errors import StoreError, Unavailable, internal_error
+from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError, Unavailable, internal_error
 from txstore.protocol import applications, ids
 from txstore.protocol.requests import Results, Statement
 
@@ -52,6 +54,7 @@ MAX_CHARACTERS = 50_000  # the same for the texts, whose constants also have to 
 MAX_COMPUTED = 8 << 10  # the loop runs work below this `size` itself; measured: 2 ms
 MAX_MERGED_BYTES = 32 << 10  # the loop merges this many bytes of rows; measured: 2 ms
 TIME_BUDGET_MS = 5.0  # the time that SQL functions get on the loop, before the work moves to a worker
+CONVERSION_POLL_TICKS = 200 // TICK_MS
 
 _encode = msgpack.Encoder().encode
 _decode_plan = msgpack.Decoder(Plan).decode
@@ -122,6 +125,8 @@ class StatementProcessor:
                 statements = [
                     replace(statement, in_pages=True) if statement.sql == sql else statement for statement in statements
                 ]
+            elif prepared is not None and prepared.error is not None and UNCONVERTED in prepared.error.detail:
+                await self.wait_for_conversion(prepared.error, deadline, catalog_ts)
             elif prepared is not None and (
                 is_current or _leave_to_shards(prepared, level, reads_latest and private is None)
             ):
@@ -129,6 +134,15 @@ class StatementProcessor:
             else:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
+
+    async def wait_for_conversion(self, error: ErrorInfo, deadline: int, catalog_ts: int = 0) -> None:
+        """Pauses a statement that needs a definition of an earlier version (ddl/conversion.py), or raises its error."""
+        if catalog_ts:
+            message = f"the snapshot at {catalog_ts} has a definition that the upgrade has converted since"
+            raise SnapshotTooOld(f"{message}; read at a later time", statement=error.statement)
+        if self._host.now + 2 * CONVERSION_POLL_TICKS >= deadline:
+            raise StoreError.of(error)
+        await self._deadlines.until(self._host.now + CONVERSION_POLL_TICKS)
 
     async def _completed(self, statements: list[Statement], deadline: int) -> list[Statement]:
         """Returns the statements, with a fresh timestamp appended to the parameters of those that ask for one.

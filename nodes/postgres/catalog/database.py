@@ -36,6 +36,7 @@ from nodes.postgres.client.connection import FILE_FUNCTIONS, FIRST_USER_ID, Post
 from nodes.postgres.client.temp_files import CACHE_DATABASE
 from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.conversion import EntryConverter, needs_conversion
 from nodes.sql.ddl.introspection import PgObject, refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
@@ -158,6 +159,7 @@ class EmbeddedDatabase:
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self.literals: list[int] = []  # the parameters of a template that stand for literals; see `OidResolver`
         self.broken: dict[str, str] = {}  # why each entry could not be loaded; see broken.py
+        self._converter: EntryConverter | None = None  # for `entries`, once an old one is needed
         self._loaded: dict[str, LoadedEntry] = {}
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
         self.read_loaded()
@@ -221,6 +223,7 @@ class EmbeddedDatabase:
         """
         self.entries = entries
         self.broken = {}
+        self._converter = None
         self.connection.store_database = entries.database.short_name
         self._sync_roles()
         if (listing := listing_sql(entries, self.roles)) != self._listing:
@@ -464,7 +467,10 @@ class EmbeddedDatabase:
         return f"the {entry.kind} {entry.sql_name} cannot be loaded ({self.broken[name]})"
 
     def load(self, entries: Iterable[TableDef]) -> None:
-        """Creates the entries, after those that they need. It leaves out those that are `broken`."""
+        """Creates the entries, after those that they need. It leaves out those that are `broken`.
+
+        Raises Unavailable if one has yet to be converted after an upgrade.
+        """
         missing: dict[str, TableDef] = {}
 
         def add(entry: TableDef, path: tuple[str, ...]) -> None:
@@ -483,6 +489,10 @@ class EmbeddedDatabase:
         for entry in entries:
             add(entry, ())
         ordered = [entry for entry in missing.values() if self.needs_loading(entry)]
+        for old in filter(needs_conversion, ordered):
+            self._converter = self._converter or EntryConverter(self.entries)
+            if reason := self._converter.obstacle(old):
+                self.broken[old.name] = reason
         for start in range(0, len(ordered), LOAD_BATCH_SIZE):
             with self._maintenance():
                 self._create_loadable(ordered[start : start + LOAD_BATCH_SIZE])

@@ -360,7 +360,10 @@ def index(
     )  # fmt: skip
     key = tuple(range(len(index_keys) + 1))
     stored = indexes.columns_of(detail, mapped.table)
-    return replace(entry(obj, detail), columns=stored, primary_key=key, key_name=obj.short_name)
+    has_old_keys = existing is not None and existing.has_old_keys
+    return replace(
+        entry(obj, detail), columns=stored, primary_key=key, key_name=obj.short_name, has_old_keys=has_old_keys
+    )
 
 
 def _keys(

@@ -122,9 +122,9 @@ def planned_change(
         for entry in put
     ]
     sizes = [len(msgspec.msgpack.encode(entry)) for entry in stamped]
-    # One entry has all roles, so it may be larger.
-    if max(sizes, default=0) > MAX_DEFINITION_BYTES and stamped[0].kind != EntryKind.ROLE:
-        raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
+    for entry, size in zip(stamped, sizes, strict=True):
+        if size > MAX_DEFINITION_BYTES and not request.is_restore and not _may_be_large(catalog, entry):
+            raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
     if sum(sizes) > MAX_CHANGE_BYTES:
         raise TooLarge(f"the changed definitions have over {MAX_CHANGE_BYTES} bytes together: split the request")
     existing = [*dropped, *(catalog.by_id[entry.id] for entry in put if entry.id)]
@@ -135,6 +135,12 @@ def planned_change(
     fragment.point = _is_quick(change, existing)
     fragment.revocation = _revocation(catalog, put) if is_of_privileges else None
     return PlannedChange(catalog.version, last_used, fragment)
+
+
+def _may_be_large(catalog: Catalog, entry: TableDef) -> bool:
+    """Returns whether the entry is the one with all roles, or a conversion has made it exceed MAX_DEFINITION_BYTES."""
+    old = catalog.table(entry.name)
+    return entry.kind == EntryKind.ROLE or len(msgspec.msgpack.encode(old)) > MAX_DEFINITION_BYTES
 
 
 def _revocation(catalog: Catalog, put: Sequence[TableDef]) -> Revocation | None:

@@ -569,7 +569,7 @@ def test_more_definitions_than_a_user_may_change_at_once_are_restored(source: Cl
 def test_a_restored_table_that_differs_is_reported_and_not_published(
     source: Cluster, archive: Archive, command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def write_other_rows(cluster, table, batch, context) -> None:
+    def write_other_rows(cluster, table, batch, context, _) -> None:
         write_rows(cluster, table, SavedRows(batch.columns, [["2"]]), context)
 
     monkeypatch.setattr(hidden, "write_rows", write_other_rows)

@@ -14,7 +14,7 @@ from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.errors import ConstraintViolation
+from txstore.errors import BadRequest, ConstraintViolation
 from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import dump
 from txstore.server.backups.archive import Archive
@@ -23,6 +23,7 @@ from txstore.server.backups.targets import Target
 FOLDER = Path(__file__).with_name("old_definitions")  # its data.sql says what the archives have
 SINGLE_NODE: dict[str, Any] = {"nodes": 1, "shards": 2, "replicas": 1, "restart_s": None}
 VERSIONS = ["0.4.0", long("0.5.0")]
+UNCONVERTIBLE = {"packed", "mixed", "shapes_known"}
 
 
 def unpack(version: str, folder: Path) -> None:
@@ -35,9 +36,10 @@ def definitions(client: Cluster) -> list[SchemaObject]:
 
 
 def scripts(client: Cluster) -> dict[str, str]:
-    """Returns the scripts of the objects with expressions, once none of them is old."""
+    """Returns the scripts of the objects with expressions, once none is old but the unconvertible ones."""
     objects = [obj for obj in definitions(client) if obj.kind in ("table", "index", "view", "domain", "function")]
-    return {} if any(obj.is_old for obj in objects) else {obj.local_name: obj.script for obj in objects}
+    is_done = UNCONVERTIBLE.issuperset(obj.local_name for obj in objects if obj.is_old)
+    return {obj.local_name: obj.script for obj in objects} if is_done else {}
 
 
 def check_meaning(client: Cluster, database: str) -> None:
@@ -67,6 +69,22 @@ def check_meaning(client: Cluster, database: str) -> None:
     assert old.execute("DELETE FROM tagged").row_count == 3
 
 
+def check_unconvertible(rivals: Cluster) -> None:
+    refused = {
+        "TABLE packed": r"hstore\(.*items\) could take over",
+        "TABLE mixed": r"array_upper\(integer\[\], ?integer\) could take over",
+        "INSERT INTO shapes VALUES (1)": "may have a domain",
+    }
+    for sql, reason in refused.items():
+        with pytest.raises(BadRequest, match=reason):
+            rivals.execute(sql)
+    rivals.execute("ALTER FUNCTION hstore(items) RENAME TO other")
+    rivals.execute("ALTER FUNCTION array_upper(int[], int) RENAME TO other")
+    rivals.execute("DROP INDEX shapes_known")
+    assert list(rivals.query("SELECT * FROM packed, mixed")) == [["1", 1, 2]]
+    rivals.execute("INSERT INTO shapes VALUES (1)")
+
+
 @pytest.mark.parametrize("version", VERSIONS)
 def test_a_node_converts_them_once(tmp_path: Path, version: str) -> None:
     cluster = LocalCluster(tmp_path, **SINGLE_NODE)
@@ -75,7 +93,11 @@ def test_a_node_converts_them_once(tmp_path: Path, version: str) -> None:
     try:
         cluster.wait_ready()
         with cluster.client() as client:
+            rows = client.in_database("old").query("SELECT * FROM sizes, later ORDER BY 1")  # it may have to wait
+            assert list(rows) == [[id, id, id, -1, -1] for id in (1, 2)]
             check_meaning(client, "old")
+            check_unconvertible(client.in_database("rivals"))
+            eventually(lambda: not any(obj.is_old and obj.local_name in UNCONVERTIBLE for obj in definitions(client)))
             before = definitions(client)
         cluster.stop(1)
         cluster.start(1)
@@ -85,9 +107,11 @@ def test_a_node_converts_them_once(tmp_path: Path, version: str) -> None:
             assert definitions(client) == before
     finally:
         cluster.terminate()
-    # The overload has let two rows with the same key into that index.
-    warnings = re.findall(r"WARNING (.*?):", (cluster.data_dir(1) / "log").read_text())
-    assert warnings == ["the index doubled_size in the database doubled may have wrong keys"]
+    # The overloads have let two rows with the same key into these indexes.
+    warnings = re.findall(r"WARNING the index (.*) may have wrong keys", (cluster.data_dir(1) / "log").read_text())
+    assert sorted(warnings) == [
+        f"{name} in the database doubled" for name in ('"One size"', "doubled_size", "spans_first")
+    ]
 
 
 @pytest.mark.parametrize("version", VERSIONS)
@@ -96,3 +120,25 @@ def test_a_restore_converts_them(tmp_path: Path, version: str) -> None:
     with running_cluster(tmp_path / "new", **SINGLE_NODE) as cluster, cluster.client() as client:
         restore_from(client, Archive(str(tmp_path / "backups")), Target(database="old"), "restored")
         check_meaning(client, "restored")
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_restore_keeps_all_rows_and_names_what_it_leaves_out(
+    tmp_path: Path, version: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    unpack(version, tmp_path)
+    archive = Archive(str(tmp_path / "backups"))
+    with running_cluster(tmp_path / "new", **SINGLE_NODE) as cluster, cluster.client() as client:
+        for name in ("doubled", "rivals"):
+            restore_from(client, archive, Target(database=name), name)
+        doubled = client.in_database("doubled")
+        doubled.execute("DROP TABLE spans")
+        restore_from(client, archive, Target(database="doubled", table="spans"), "spans")
+        for table in ("tagged", "spans"):
+            assert list(doubled.query(f"SELECT id, tags[1] FROM {table} ORDER BY 1")) == [[1, 1], [2, 2]]
+        with pytest.raises(ConstraintViolation, match="spans_tags"):
+            doubled.execute("INSERT INTO spans VALUES (3, '{1}')")
+        assert list(client.in_database("rivals").query("TABLE items")) == [[1]]
+    left_out = re.findall(r"the (?:index|view) (.*?) is left out", caplog.text)
+    assert sorted(left_out) == sorted([*["One size", "spans_first"] * 2, "doubled_size", *UNCONVERTIBLE])
+    assert sum("could take over its call" in message for message in caplog.messages) == 2

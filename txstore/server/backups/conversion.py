@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from msgspec.structs import replace
+from psycopg.sql import Identifier
 
-from nodes.conversion import KINDS_WITH_EXPRESSIONS, Converter
+from nodes.conversion import KINDS_WITH_EXPRESSIONS, Converter, Unconvertible
 from txstore.protocol.versions import DefinitionVersion
 from txstore.server.backups import schema
 
@@ -19,7 +20,11 @@ def converted(catalog: dict[int, DefinitionVersion]) -> dict[int, DefinitionVers
     converter = Converter([version.object for version in catalog.values()])
     result = dict(catalog)
     for obj in old:
-        new = converter.convert(obj)
+        try:
+            new = converter.convert(obj)
+        except Unconvertible as error:
+            # PostgreSQL refuses this script and quotes the reason, so the restore treats it like any invalid one.
+            new = replace(obj, script=f"{Identifier(str(error)).as_string()} {obj.script}")
         # An overload may have computed the saved keys of an index, so the restore computes them again.
         has_wrong_keys = obj.kind == schema.INDEX and new.script != obj.script
         result[obj.id] = replace(catalog[obj.id], object=new, columns=[] if has_wrong_keys else catalog[obj.id].columns)

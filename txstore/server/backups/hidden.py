@@ -5,7 +5,7 @@ Filling outlasts the death of a node, because each write has an idempotency key.
 
 import logging
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from uuid import uuid4
@@ -16,7 +16,7 @@ from psycopg.sql import Identifier, Literal
 
 from txstore.client import Cluster
 from txstore.client.loading import Progress
-from txstore.errors import StoreError, TooLarge
+from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.namespaces import DATABASE_PREFIX, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, Request, SchemaObject, Statement, StatementContext
 from txstore.protocol.restoring import FIRST_NAME_OPTION, hidden_name, lock_name
@@ -24,7 +24,7 @@ from txstore.protocol.versions import RESTORE_ROWS, SavedRows
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database
-from txstore.server.backups.destination import Destination, Refused
+from txstore.server.backups.destination import GIVEN_UP, Destination, Refused
 from txstore.server.backups.grants import SavedRoles
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 from txstore.server.backups.snapshot import Snapshot
@@ -73,7 +73,7 @@ class HiddenDatabases:
         Destination(self.cluster).run([[creation]])
         namespaces = {obj.name: obj.namespace for obj in self.cluster.definitions(TIMEOUT_S)}
         if (namespace := namespaces.get(DATABASE_PREFIX + name)) is None:
-            raise BackupError("the restore has stood still for so long that the nodes have given it up")
+            raise BackupError(GIVEN_UP)
         return Destination(self.cluster, name, namespace)
 
     def define(self, hidden: Destination, objects: list[SchemaObject]) -> list[SchemaObject]:
@@ -118,14 +118,38 @@ class HiddenDatabases:
         return {table.name: count for table, count in zip(tables, counts, strict=True)}
 
     def _load(self, hidden: Destination, objects: list[SchemaObject], table: SchemaObject, progress: Progress) -> int:
-        """Writes all rows of one table, and returns their number."""
+        """Writes all rows of one table, and returns their number.
+
+        An index whose keys were not saved may refuse the rows, because an earlier version has computed other keys. So
+        after a refusal, these indexes are built last, and those that fail then are left out, as by pg_restore.
+        """
         indexes = [obj for obj in objects if obj.kind == schema.INDEX and schema.is_part(obj, table.name)]
+        postponed: list[SchemaObject] = []
+
+        def postpone_indexes(batch: SavedRows) -> bool:
+            unsaved = [index for index in indexes if index.name not in batch.index_keys and index not in postponed]
+            dropped = [index for index in unsaved if not _refusal(hidden, [[schema.drop_index(index, table)]])]
+            postponed.extend(dropped)
+            return bool(dropped)
+
         count = 0
         for batch in self.snapshot.batches(table.id, indexes):
-            write_rows(self.cluster, table.name, batch, hidden.context)
+            write_rows(self.cluster, table.name, batch, hidden.context, postpone_indexes)
             count += len(batch.rows)
             progress(count)
+        for index, requests in [(creation.object, creation.requests) for creation in schema.pre_data(postponed)]:
+            if refusal := _refusal(hidden, requests):
+                logger.warning("the index %s is left out, because the rows do not fit it: %s", index.name, refusal)
         return count
+
+
+def _refusal(hidden: Destination, requests: schema.Requests) -> Refused | None:
+    """Runs the requests, and returns the error if one is refused."""
+    try:
+        hidden.run(requests)
+    except Refused as error:
+        return error
+    return None
 
 
 def try_to_create(hidden: Destination, creation: schema.Creation, broken: Collection[str] = ()) -> bool:
@@ -148,21 +172,31 @@ def try_to_create(hidden: Destination, creation: schema.Creation, broken: Collec
     return True
 
 
-def write_rows(cluster: Cluster, table: str, batch: SavedRows, context: StatementContext = DEFAULT_CONTEXT) -> None:
+def write_rows(
+    cluster: Cluster,
+    table: str,
+    batch: SavedRows,
+    context: StatementContext = DEFAULT_CONTEXT,
+    make_room: Callable[[SavedRows], bool] = lambda batch: False,
+) -> None:
     """Writes a batch of rows to the table, or else its two halves if it is too large. Raises BackupError.
 
-    A batch can be too large with its index entries, although its rows were once accepted.
+    A batch can be too large with its index entries, although its rows were once accepted. If its values are refused, it
+    is tried again as long as `make_room` returns True.
     """
     statement = Statement(RESTORE_ROWS + table, [msgspec.msgpack.encode(batch)], context=context, is_restore=True)
     try:
         cluster.submit(Request([statement], round(TIMEOUT_S * 1000), key=str(uuid4())))
     except StoreError as error:
         if len(batch.rows) == 1 or not isinstance(error, TooLarge):
+            if isinstance(error, BadRequest | ConstraintViolation | TooLarge) and make_room(batch):
+                write_rows(cluster, table, batch, context, make_room)
+                return
             raise BackupError(f"{table} was not loaded: {error}") from error
         middle = len(batch.rows) // 2
         for half in (slice(middle), slice(middle, None)):
             index_keys = {name: keys[half] for name, keys in batch.index_keys.items()}
-            write_rows(cluster, table, SavedRows(batch.columns, batch.rows[half], index_keys), context)
+            write_rows(cluster, table, SavedRows(batch.columns, batch.rows[half], index_keys), context, make_room)
 
 
 def set_public_schema(hidden: Destination, granted: list[SchemaObject]) -> None:

@@ -171,7 +171,8 @@ class TableRestore:
         # A stand-in's code may run too, while the rows are loaded.
         hidden.set_privileges(obj for obj in needed if obj.name in created and existing.get(obj.name) is obj)
         self._counts = self._databases.fill(hidden, filled, self._roles)
-        return objects
+        kept = hidden.objects()  # without the indexes that the rows do not fit
+        return [obj for obj in objects if obj.name in kept]
 
     def _publish(
         self, database: Destination, hidden: Destination, plan: _Plan, objects: list[SchemaObject]

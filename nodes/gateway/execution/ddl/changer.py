@@ -27,6 +27,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import decoded
 from nodes.postgres.ddl.changes import PlanDdl
+from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.ddl import truncation
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.gather.constraints import ConstraintCheck
@@ -184,7 +185,7 @@ class SchemaChanger:
         request.last_version = self.txn.last_version
         plan: DdlPlan | None = None
         try:
-            plan = await statements.compute(PlanDdl(request), self.txn.user, self.deadline)
+            plan = await self._plan_converted()
         except StoreError as error:
             if is_current or not may_be_stale(error):
                 raise
@@ -199,6 +200,19 @@ class SchemaChanger:
             if request.is_restore or name.startswith(reserved_prefix):
                 check_reserved_table(name, self.txn.user)
         return plan
+
+    async def _plan_converted(self) -> DdlPlan:
+        """Has a worker plan the change, once the entries that it needs are converted (conversion.py)."""
+        statements = self._gateway.statements
+        while True:
+            try:
+                plan: DdlPlan = await statements.compute(PlanDdl(self.request), self.txn.user, self.deadline)
+            except StoreError as error:
+                if UNCONVERTED not in error.info.detail:
+                    raise
+                await statements.wait_for_conversion(error.info, self.deadline)
+            else:
+                return plan
 
     def _refuse_coordination_tables(self, plan: DdlPlan) -> None:
         """Raises NotSupported if a user's change would lock one of the COORDINATION_TABLES for more than a moment.

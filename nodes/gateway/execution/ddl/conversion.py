@@ -1,5 +1,8 @@
 """Converts the entries that an earlier version has stored, once, as soon as the cluster runs (nodes/conversion.py).
 
+The scripts come first, because statements wait for them. Then each index with a new text is built again, since an
+overload may have computed its keys.
+
 *Invariant*: an entry stays old until its conversion commits, so the next leader of `s0` goes on after a crash.
 """
 
@@ -15,16 +18,17 @@ from nodes.gateway.execution.ddl.changer import SchemaChanger, ddl_request
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.services import Services
-from nodes.sql.conversion import CONVERT, needs_conversion
+from nodes.sql.conversion import CONVERT, has_work
 from nodes.sql.databases import all_databases, database_def
+from nodes.sql.ddl.planner import PlannedChange
 from nodes.sql.privileges import ROLES_ENTRY, Roles
-from nodes.sql.schema import Change, EntryKind, TableDef, quote
-from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
+from nodes.sql.schema import TableDef, quote
+from txstore.errors import StoreError
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
-TIMEOUT_TICKS = 3_600_000 // TICK_MS  # for one batch, which may have to build indexes
+TIMEOUT_TICKS = 3_600_000 // TICK_MS  # for one step, which may have to build an index
 RETRY_TICKS = 1_000 // TICK_MS  # after an outage
 RETRY_FAILED_TICKS = 60_000 // TICK_MS  # after any other error
 
@@ -36,7 +40,7 @@ class CatalogConverter:
 
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
-        self._checked_version = -1  # the catalog had no old entry at this version
+        self._checked_version = -1  # the catalog had nothing to convert at this version
         self._is_running = False
         self._due_at = 0
 
@@ -47,7 +51,7 @@ class CatalogConverter:
             return
         if host.leader_of("s0") != host.node:
             return
-        if any(map(needs_conversion, catalog.objects)):
+        if any(map(has_work, catalog.objects)):
             self._is_running = True
             Task(self._convert_batch(), self._on_ended)
         else:
@@ -66,14 +70,17 @@ class CatalogConverter:
         deadline = gateway.host.now + TIMEOUT_TICKS
         indexes: list[TableDef] = []
 
-        async def change(txn: SchemaTxn, sql: str, context: StatementContext = DEFAULT_CONTEXT) -> Change:
+        async def change(txn: SchemaTxn, sql: str, context: StatementContext = DEFAULT_CONTEXT) -> PlannedChange:
             statement = Statement(sql, context=context)
             request = ddl_request(gateway, [statement], gateway.host.clock_ms() * 1000, deadline, is_alone=False)
-            return (await SchemaChanger(txn, request, deadline).run()).planned.change
+            return (await SchemaChanger(txn, request, deadline).run()).planned
 
         async def work(rebuilds: bool, access: LockingAccess) -> None:
             txn = SchemaTxn(gateway, access, user=0)
-            indexes[:] = filter(self._has_new_keys, (await change(txn, CONVERT)).put)
+            planned = await change(txn, CONVERT)
+            if not planned.change.put:
+                self._checked_version = planned.catalog_version
+            indexes[:] = filter(self._had_old_keys, planned.change.put)
             for index in indexes if rebuilds else []:
                 for sql in _rebuilding(txn, index):
                     await change(txn, sql, self._context_of(txn, index))
@@ -81,19 +88,19 @@ class CatalogConverter:
 
         try:
             await run_internal_txn(gateway, 0, deadline, partial(work, True))
-        except (BadRequest, ConstraintViolation, NotSupported, TooLarge) as error:
-            if not indexes:
+        except StoreError as error:
+            if not indexes or (error.info.retryable and gateway.host.now < deadline):
                 raise
+            deadline = gateway.host.now + TIMEOUT_TICKS
             await run_internal_txn(gateway, 0, deadline, partial(work, False))
             for index in indexes:
                 subject = f"the index {index.sql_name} in the database {self._database_of(index)}"
                 log.warning("%s may have wrong keys: drop it, and create it again (%s)", subject, error)
         await gateway.statements.refresh_catalog(deadline)
 
-    def _has_new_keys(self, converted: TableDef) -> bool:
-        """Returns whether this is an index with a new text. An overload may have computed the keys that it has."""
-        old = self._gateway.catalog.table_of(converted.id)
-        return converted.kind == EntryKind.INDEX and old is not None and old.script != converted.script
+    def _had_old_keys(self, entry: TableDef) -> bool:
+        committed = self._gateway.catalog.table_of(entry.id)
+        return committed is not None and committed.has_old_keys
 
     def _context_of(self, txn: SchemaTxn, index: TableDef) -> StatementContext:
         """Returns the context in which the owner of the index's table would create it."""
@@ -110,7 +117,7 @@ class CatalogConverter:
 
 def _table_of(txn: SchemaTxn, index: TableDef) -> TableDef:
     table = txn.catalog.table(index.depends_on[0])
-    assert table is not None, "the conversion has locked the index's table"
+    assert table is not None, "a table lasts as long as its index, which the conversion has locked"
     return table
 
 

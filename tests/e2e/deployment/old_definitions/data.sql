@@ -29,3 +29,27 @@ CREATE UNIQUE INDEX doubled_size ON tagged (array_upper(tags, 1))
 INSERT INTO tagged VALUES (1, '{1}')
 CREATE FUNCTION array_upper(int[], int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN -1; END'
 INSERT INTO tagged VALUES (2, '{2}') RETURNING array_upper(tags, 1)
+CREATE TABLE spans (id int PRIMARY KEY, tags int[], CONSTRAINT "One size" EXCLUDE (array_lower(tags, 1) WITH =))
+CREATE UNIQUE INDEX spans_tags ON spans (tags)
+CREATE UNIQUE INDEX spans_first ON spans (array_lower(tags, 1))
+INSERT INTO spans VALUES (1, '{1}')
+CREATE FUNCTION array_lower(int[], int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN -1; END'
+INSERT INTO spans VALUES (2, '{2}') RETURNING array_lower(tags, 1)
+\connect txstore
+CREATE DATABASE rivals
+\connect rivals
+CREATE EXTENSION hstore
+CREATE TABLE items (id int PRIMARY KEY)
+INSERT INTO items VALUES (1)
+CREATE VIEW packed AS SELECT hstore(items) -> 'id' AS id FROM items
+CREATE FUNCTION array_upper(n int) RETURNS int RETURN n + 1
+CREATE VIEW mixed AS SELECT array_upper(ARRAY[id], 1) AS one, array_upper(id) AS two FROM items
+CREATE DOMAIN small AS int CHECK (VALUE < 10)
+CREATE VIEW shape AS SELECT ARRAY[1]::small[] AS sizes
+CREATE TABLE shapes (id int PRIMARY KEY)
+CREATE INDEX shapes_known ON shapes (id) WHERE ROW(ARRAY[id]::small[])::shape = '({1})'::shape
+GRANT CREATE ON SCHEMA public TO txstore_writer
+SET ROLE txstore_writer
+CREATE FUNCTION hstore(items) RETURNS hstore LANGUAGE plpgsql AS 'BEGIN RETURN ''id=>-1''; END'
+CREATE FUNCTION array_upper(int[], int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN -1; END'
+RESET ROLE
