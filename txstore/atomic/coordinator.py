@@ -14,7 +14,8 @@ at all, steps 2 to 4 are left out. The other databases commit last, so that an a
 
 Whoever gets a lock next must see all that was written under it. So the branches commit in the order of their explicit
 locks (`commands.Locks`), and among equals the one that was used first commits last. If there are such locks, each
-branch names its predecessor, and recovery keeps that order too.
+branch names its predecessor, and recovery keeps that order too. No order suits every lock, so a block also waits for
+the former holders of its locks (handover.py).
 
 *Invariants*: no prepared branch is committed before step 3, and none is rolled back once step 3 has committed. If the
 outcome of step 3 is unknown, the branches stay prepared, and recovery settles them.
@@ -37,6 +38,7 @@ from txstore.atomic.backend import BackendBranch
 from txstore.atomic.commands import Effects
 from txstore.atomic.databases import check_can_participate, is_backend, is_within_test, sqlstate
 from txstore.atomic.decisions import Branch, DecisionRef
+from txstore.atomic.handover import Handover, mark
 from txstore.atomic.recovery import CommittedBranch, cleanup_queue
 from txstore.atomic.statements import new_label, track_statements
 from txstore.conf import library_cluster
@@ -216,7 +218,11 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
     store = BackendBranch(backend_alias)
     try:
         if others:
-            with two_phase_commit(others, scope, store, retry), store.running(scope, others[0]):
+            with (
+                two_phase_commit(others, scope, store, retry) as handover,
+                store.running(scope, others[0]),
+                handover.watching([backend_alias]),
+            ):
                 yield
             return
         # The store is the only database, so its ordinary transaction is enough.
@@ -232,7 +238,9 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
 
 
 @contextmanager
-def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState) -> Iterator[None]:
+def two_phase_commit(
+    aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState
+) -> Iterator[Handover]:
     """Runs the five steps in the module docstring. The body of the `with` statement is step 1.
 
     `aliases` are the PostgreSQL databases, and `store` is the store's own part.
@@ -241,6 +249,7 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
         check_can_participate(alias, "distributed_atomic")
     recovery.watch()  # start it first, because the block may wait for rows that a dead process has locked
     branches = list[Branch]()
+    handover = Handover(aliases, scope, retry.label)
     is_deciding = False
     try:
         with ExitStack() as transactions:
@@ -249,8 +258,8 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
             for alias in aliases:
                 stacks[alias].enter_context(transaction.atomic(alias))
             with track_statements(aliases, retry.label) as tracker:
-                with activate(scope):
-                    yield
+                with activate(scope), handover.watching(aliases):
+                    yield handover
                 # If Django has marked one database for rollback, as after a caught error, all roll back.
                 if any(transaction.get_rollback(alias) for alias in aliases):
                     _mark_for_rollback(aliases)
@@ -260,8 +269,6 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
                 effects = _in_commit_order([*tracker.used, *aliases], store)
             hooks = _take_hooks(aliases)
             _prepare(_to_prepare(effects, store), store, branches)
-            for branch in branches:
-                stacks[branch.alias].close()  # after its PREPARE, the session has no transaction left to commit
             is_deciding = True
             if branches or store.participates:
                 if not _decide(branches, store):
@@ -316,12 +323,13 @@ def _prepare(effects: Mapping[str, Effects], store: StoreBranch, branches: list[
     rows = {alias: decisions.new_row(decisions.user(library_cluster())) for alias in order}
     is_ordered = any(done.locks for done in effects.values())
     after = {alias: rows[before][1] for before, alias in pairwise(order) if is_ordered}
+    marks = {alias: mark(commands.with_xid(connections[alias], done)) for alias, done in effects.items()}
     for alias in sorted(order):  # snapshot.py locks in the same order
         connection = connections[alias]
         database = effects[alias].database
         branches.append(Branch(prefix, store.key, rows[alias], alias, database, decisions.now(), after.get(alias)))
         try:
-            commands.prepare(connection, branches[-1].name)
+            commands.prepare(connection, branches[-1].name, [marks[other] for other in order if other != alias])
         except DatabaseError as error:
             if sqlstate(error) not in NO_FREE_SLOT:
                 raise
@@ -333,7 +341,7 @@ def _prepare(effects: Mapping[str, Effects], store: StoreBranch, branches: list[
 
 
 def _commit_unprepared(commits: Sequence[Callable[[], None]], retry: RetryState) -> None:
-    """Ends the transactions that were not prepared. Only the first can have written, and only if there is no decision.
+    """Ends the transactions that are still open. Only the first can have written, and only if there is no decision.
 
     Once anything has committed, a failure is only logged, because the caller would take it for an abort.
     """

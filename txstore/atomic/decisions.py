@@ -39,7 +39,7 @@ EXPIRES = timedelta(minutes=10)
 ABORT_MARKER = "veto"  # an abort record has this in the column `database`
 KEPT_MARKER = "kept"  # and a kept decision has this
 NEVER = datetime(9999, 1, 1, tzinfo=UTC)  # when these two expire
-PAGE = 500  # the most rows that `older_than` returns
+PAGE = 500  # the most rows that one request reads
 DELETE_BATCH_SIZE = 64
 
 Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
@@ -191,6 +191,15 @@ def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
     """Returns whether the row exists and is no abort record, so that its branch must be committed."""
     location = find(cluster, row)
     return location is not None and location.database != ABORT_MARKER
+
+
+def decided(cluster: Cluster, names: Sequence[str]) -> list[str]:
+    """Returns those of these prepared transactions that this cluster has decided to commit."""
+    ours = [name for name in names if is_branch(name, prefix(cluster)) or is_inherited(name, prefix(cluster))]
+    finds = [(library_sql.DECISION_FIND, list(parse(name)[1])) for name in ours]
+    batches = itertools.batched(finds, PAGE, strict=False)
+    results = [found for batch in batches for found in cluster.execute_many(batch).results]
+    return [name for name, found in zip(ours, results, strict=True) if found.rows and found.rows[0][0] != ABORT_MARKER]
 
 
 def unfinished_in(cluster: Cluster, row: DecisionKey) -> str:

@@ -97,6 +97,7 @@ def _blocking_in_txn[**P, T](
 
     @wraps(call)
     def blocking(txn: Transaction, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        txn.call_count += 1
         return run(call(txn._inner, *args, **kwargs))
 
     return blocking
@@ -115,6 +116,7 @@ class Transaction:
 
     def __init__(self, inner: AsyncTransaction) -> None:
         self._inner = inner
+        self.call_count = 0  # tells `distributed_atomic` whether the transaction may have taken further locks
 
     def __enter__(self) -> Transaction:
         run(self._inner.__aenter__())

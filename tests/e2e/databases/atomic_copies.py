@@ -5,15 +5,21 @@ Only the case's own process knows these servers, and it settles them step by ste
 
 from __future__ import annotations
 
+import itertools
 import json
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
-from unittest.mock import patch
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from unittest.mock import Mock, patch
+from uuid import uuid4
 
-from django.db import Error, connections
+import pytest
+from django.db import Error, OperationalError, connections
 
+from tests.e2e.databases.atomic_cases import insert_in_store
 from tests.e2e.databases.atomic_effects import run
 from tests.support.atomic_worker import configure, database
 from tests.support.postgres import PostgresServer
@@ -130,6 +136,85 @@ def recovery_keeps_a_lock_until_the_other_database_has_committed() -> None:
     assert run("billing", "TABLE entries") == [(1,)]
 
 
+def die(target: object, name: str) -> None:
+    """Writes both databases and the store, and stops where the commit calls this attribute. Its branches stay."""
+    from txstore.atomic import distributed_atomic
+
+    with suppress(SystemExit), patch.object(target, name, side_effect=SystemExit), distributed_atomic(using=PAIR):
+        for alias in PAIR:
+            run(alias, "INSERT INTO entries VALUES (1)")
+        insert_in_store(str(uuid4()))
+
+
+def count_after(lock: Callable[[], object], begin: str = "SELECT 1") -> tuple[int, bool]:
+    """Returns how many entries a block sees in `billing` after `lock`, and whether it has waited for recovery."""
+    from txstore.atomic import distributed_atomic, handover
+
+    def recover(_: float) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(settle, "billing").result()
+            pool.submit(connections.close_all).result()
+
+    clock = Mock(monotonic=lambda: 0.0, sleep=Mock(side_effect=recover))
+    with patch.object(handover, "time", clock), distributed_atomic(using=PAIR):
+        lock()
+        run("billing", begin)
+        [(count,)] = run("billing", "SELECT count(*) FROM entries")
+    return count, clock.sleep.called
+
+
+def the_next_holder_of_a_lock_waits_for_a_dead_program() -> None:
+    from txstore.atomic import commands, coordinator, distributed_atomic, handover
+    from txstore.transactions import current_transaction
+
+    def lock_in_store() -> None:
+        current_transaction().execute("SELECT id FROM moves WHERE id = 'dead' FOR UPDATE")
+
+    def lock_at_repeatable_read() -> None:
+        run("shop", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        lock_in_shop()
+
+    def lock_by_fetch() -> None:
+        cursor = connections["shop"].chunked_cursor()
+        cursor.execute("SELECT pg_advisory_xact_lock(7)")
+        run("billing", "SELECT 1")
+        cursor.fetchall()
+
+    start("shop")
+    start("billing")
+    lock_in_shop = partial(run, "shop", "SELECT pg_advisory_xact_lock(7)")
+    die(coordinator.ClientBranch, "commit")
+    assert [count_after(lock_in_shop), count_after(lock_in_store)] == [(0, False)] * 2  # it is not decided
+    assert [settle(alias) for alias in PAIR] == [0, 0]
+
+    die(commands, "finish")
+    assert count_after(lock_in_shop) == (0, False)  # it still has its locks there
+    assert count_after(lock_in_store) == (1, True)
+    settle("shop")
+
+    locks = {
+        lock_in_shop: "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1",
+        lock_at_repeatable_read: "SELECT 1",
+        lock_by_fetch: "SELECT 1",
+        partial(run, "shop", "LOCK entries"): "SET LOCAL lock_timeout = 0",
+    }
+    for count, (lock, begin) in enumerate(locks.items(), 2):
+        die(commands, "finish")
+        settle("shop")
+        assert count_after(partial(run, "shop", "TABLE entries")) == (count - 1, False)  # a reader has no lock
+        assert count_after(lock, begin) == (count, True)
+
+    die(commands, "finish")
+    settle("shop")
+    clock = Mock(monotonic=partial(next, itertools.count()))
+    with patch.object(handover, "time", clock), distributed_atomic(using=PAIR):
+        lock_in_shop()
+        for _ in range(2):  # a caught error does not let the next statement pass
+            with pytest.raises(OperationalError, match="prepared in billing and not settled"):
+                run("billing", "TABLE entries")
+    assert settle("billing") == 6
+
+
 def two_aliases_of_one_database_commit_and_share_a_snapshot() -> None:
     from txstore.atomic import distributed_snapshot
 
@@ -147,6 +232,7 @@ CASES = [
     a_decision_is_deleted_if_its_server_has_not_restarted,
     a_decision_of_an_earlier_release_is_settled,
     recovery_keeps_a_lock_until_the_other_database_has_committed,
+    the_next_holder_of_a_lock_waits_for_a_dead_program,
     two_aliases_of_one_database_commit_and_share_a_snapshot,
 ]
 

@@ -10,7 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from tests.e2e.databases import atomic_cases, atomic_copies, atomic_effects, atomic_failures
+from tests.e2e.databases import atomic_cases, atomic_copies, atomic_effects, atomic_failures, atomic_locks
 from tests.e2e.databases.atomic_testbed import AtomicTestbed
 from tests.support.atomic_worker import STEPS
 from tests.support.cluster import ROOT, LocalCluster
@@ -26,6 +26,8 @@ ESSENTIAL = (
     atomic_effects.a_lock_lasts_until_the_other_database_has_committed,
     atomic_effects.a_notification_is_sent_only_after_the_commit,
     atomic_copies.a_copy_does_not_delete_the_decision_of_its_original,
+    atomic_locks.a_lock_in_the_store_guards_a_database,
+    atomic_locks.two_databases_guard_each_other,
 )
 
 
@@ -60,7 +62,7 @@ def test_a_process_that_dies_at_any_step_leaves_all_or_nothing(
     ("module", "case"),
     [
         (each, case.__name__) if case in ESSENTIAL else long(each, case.__name__)
-        for each in (atomic_cases, atomic_failures, atomic_effects, atomic_copies)
+        for each in (atomic_cases, atomic_failures, atomic_effects, atomic_copies, atomic_locks)
         for case in each.CASES
     ],
 )

@@ -22,6 +22,8 @@ from tests.support.external_databases import PASSWORD, DatabaseTestbed, add, adm
 from tests.support.rest import PATH, ApiClient, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
+from txstore.atomic import commands, handover
+from txstore.atomic.databases import IDENTITY
 
 
 @pytest.fixture(scope="module")
@@ -390,6 +392,24 @@ def test_an_abandoned_prepared_transaction_is_resolved(
         connection.commit()
     eventually(lambda: testbed.count_prepared() == 0)
     assert testbed.balance("billing", 14) == 100
+
+
+def test_a_request_with_a_lock_does_not_pass_a_commit_that_is_half_done(
+    testbed: DatabaseTestbed, alice: ApiClient
+) -> None:
+    [(billing, xid)] = testbed.query("billing", f"SELECT {IDENTITY}, pg_current_xact_id()::text")
+    mark = commands.MARK.format(*handover.mark(commands.Effects(billing, xid=int(xid))))
+    statements = add(0, 14, "billing"), add(0, 14, "shipping")
+    with psycopg.connect(testbed.servers["shipping"].address, autocommit=True) as other:
+        other.execute(f"BEGIN; SELECT {mark}; PREPARE TRANSACTION 'txstore:elsewhere'")
+        response = send(alice, *statements, timeout_ms=5_000)
+        other.execute("COMMIT PREPARED 'txstore:elsewhere'")
+    assert (response.body["sqlstate"], response.body["statement"], response.body["database"]) == (
+        "55P03",
+        1,
+        "shipping",
+    )
+    assert send(alice, *statements).status == 200
 
 
 @pytest.mark.long

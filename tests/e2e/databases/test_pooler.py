@@ -11,7 +11,7 @@ from contextlib import suppress
 import psycopg
 import pytest
 
-from tests.e2e.databases import atomic_cases, atomic_effects, atomic_failures
+from tests.e2e.databases import atomic_cases, atomic_effects, atomic_failures, atomic_locks
 from tests.e2e.databases.atomic_testbed import AtomicTestbed
 from tests.support.cluster import ROOT, LocalCluster, free_ports
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -45,7 +45,10 @@ def testbed(local_cluster: LocalCluster) -> Iterator[AtomicTestbed]:
 def pooled(testbed: AtomicTestbed) -> Iterator[dict[str, str]]:
     """Yields the address of each database at the pooler."""
     port = free_ports(1)[0]
-    databases = "\n".join(f"{alias} = {server.address}" for alias, server in testbed.servers.items())
+    databases = "\n".join(
+        f"{alias} = {server.address}\n{alias}_small = {server.address} pool_size=2 min_pool_size=0"
+        for alias, server in testbed.servers.items()
+    )
     config = testbed.servers["left"].directory / "pgbouncer.ini"
     config.write_text(CONFIG.format(databases=databases, port=port))
     addresses = {alias: f"host=127.0.0.1 port={port} user=postgres dbname={alias}" for alias in testbed.servers}
@@ -70,9 +73,19 @@ def pooled(testbed: AtomicTestbed) -> Iterator[dict[str, str]]:
         atomic_cases.a_snapshot_shows_each_move_in_all_databases_or_in_none,
         atomic_failures.an_interrupted_snapshot_leaves_no_lock,
         atomic_effects.a_lock_lasts_until_the_other_database_has_committed,
+        atomic_locks.two_databases_guard_each_other,
     ],
 )
 def test_each_case_passes_and_leaves_no_lock_in_the_pool(testbed: AtomicTestbed, pooled: dict[str, str], case) -> None:
+    assert_passes(testbed, pooled, case)
+
+
+def test_a_full_pool_does_not_stop_a_commit(testbed: AtomicTestbed, pooled: dict[str, str]) -> None:
+    small = {alias: f"{address}_small" for alias, address in pooled.items()}
+    assert_passes(testbed, small, atomic_locks.more_threads_than_sessions_all_commit)
+
+
+def assert_passes(testbed: AtomicTestbed, pooled: dict[str, str], case) -> None:
     settings = json.dumps(testbed.settings() | {"databases": pooled})
     command = [sys.executable, "-m", case.__module__, case.__name__, settings]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)

@@ -53,6 +53,13 @@ def move(fault: str) -> None:
         connections["default"].commit = die
 
 
+def read_under_lock() -> None:
+    with connections["default"].cursor() as store, connections["billing"].cursor() as billing:
+        store.execute("SELECT id FROM moves WHERE id = 'death with a lock' FOR UPDATE")
+        billing.execute("SELECT count(*) FROM moves WHERE id = %s", store.fetchone())
+        print(billing.fetchone())
+
+
 def main(config: dict[str, Any]) -> None:
     store = {"ENGINE": "txstore.backend", "HOST": "127.0.0.1", "PORT": config["port"], "NAME": "moving"}
     store |= {"USER": "admin", "PASSWORD": config["password"]}
@@ -64,12 +71,16 @@ def main(config: dict[str, Any]) -> None:
     )
     django.setup()
     timeouts.lengthen_in_application()
-    from txstore.atomic import commands, distributed_atomic
+    from txstore.atomic import commands, distributed_atomic, recovery
 
     if config["fault"] == "recovery":
         call_command("settle_prepared", verbosity=0)
         return
-    if config["fault"] == "death after the decision":
+    if config["fault"] == "next holder":
+        recovery.settle.__defaults__ = (0.0,)  # the former holder is known to be dead
+        distributed_atomic(using=["default", "billing"])(read_under_lock)()
+        return
+    if config["fault"] in ("death after the decision", "death with a lock"):
         commands.finish = die
     try:
         using = ["default"] if config["fault"].startswith("billing is not named") else ["default", "billing"]

@@ -74,3 +74,8 @@ def test_both_databases_commit_or_neither(server, billing: str, fault: str, outp
         eventually(lambda: is_settled() or settle())
         count = "SELECT count(*) FROM moves WHERE id = %s"
         assert [each.execute(count, [fault]).fetchone()[0] for each in (connection, other)] == counts
+
+
+def test_the_next_holder_of_a_lock_in_the_store_sees_what_a_dead_program_has_written(server, billing: str) -> None:
+    assert run(server, billing, "death with a lock") == "died"
+    assert run(server, billing, "next holder") == "(1,)"

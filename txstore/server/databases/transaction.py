@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from txstore.atomic.coordinator import RetryState, two_phase_commit
 from txstore.atomic.databases import REGISTERED
 from txstore.atomic.decisions import Branch, DecisionRef, insert
+from txstore.atomic.handover import Handover
 from txstore.client import Cluster
 from txstore.errors import (
     BadRequest,
@@ -279,14 +280,14 @@ class _DistributedTransaction:
         try:
             with (
                 tracing.two_phase_commit(dict(zip(aliases, self._names, strict=True))),
-                two_phase_commit(aliases, TxnScope(), self._branch, retry),
+                two_phase_commit(aliases, TxnScope(), self._branch, retry) as handover,
             ):
                 if self._request.read_only:
                     for alias in aliases:
                         with connections[alias].cursor() as cursor:
                             cursor.execute("SET TRANSACTION READ ONLY")
                 for index, name in self._steps:
-                    self._run_statement(index, name)
+                    self._run_statement(index, name, handover)
                 self._has_run = True
         except StoreError as error:
             # Users know a database by its name, without the prefix of its alias.
@@ -298,15 +299,17 @@ class _DistributedTransaction:
             # Without work in the store, a single writer commits alone, so its COMMIT may have been under way.
             raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
-    def _run_statement(self, index: int, name: str) -> None:
+    def _run_statement(self, index: int, name: str, handover: Handover) -> None:
         statement = self._request.statements[index]
-        left_s = self._left_s() - self._reserve_s
         self._last_database = name
         detail: dict[str, Any] = {"statement": index, "detail": {"database": name}}
-        if left_s <= 0:
-            raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014", **detail)
         assert isinstance(statement.params, list), "the API refuses named parameters for a database"
         try:
+            # The statement would wait by itself, but regardless of the request's timeout.
+            handover.wait(registry.alias_of(name), self._left_s() - self._reserve_s)
+            left_s = self._left_s() - self._reserve_s
+            if left_s <= 0:
+                raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014")
             with tracing.statement(name, statement.sql) as sql:
                 result = commands.run(registry.alias_of(name), sql, statement.params, left_s)
         except Error as error:

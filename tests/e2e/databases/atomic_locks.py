@@ -1,0 +1,137 @@
+"""Defines more cases like those in atomic_cases.py, in which several threads pass locks on to each other."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+from django.db import connections
+
+from tests.e2e.databases.atomic_cases import BOTH
+from tests.e2e.databases.atomic_effects import run
+from tests.support.atomic_worker import configure
+
+THREADS = 4
+ROUNDS = 10
+
+
+def in_threads(work: Callable[[int], object], threads: int = THREADS) -> None:
+    """Runs ROUNDS transactions in each thread. `work` gets the thread's number."""
+    from txstore.atomic import distributed_atomic
+
+    def repeat(number: int) -> None:
+        try:
+            for _ in range(ROUNDS):
+                distributed_atomic(using=BOTH)(work)(number)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(threads) as pool:
+        list(pool.map(repeat, range(threads)))
+
+
+def balance(alias: str, account: int) -> int:
+    return run(alias, f"SELECT balance FROM accounts WHERE id = {account}")[0][0]
+
+
+def increment(alias: str, account: int) -> None:
+    """Reads and then writes, which loses updates unless a lock guards it."""
+    run(alias, f"UPDATE accounts SET balance = {balance(alias, account) + 1} WHERE id = {account}")
+
+
+def assert_no_update_is_lost(work: Callable[[int], object], *counters: tuple[str, int]) -> None:
+    before = [balance(*counter) for counter in counters]
+    in_threads(work)
+    counts = [balance(*counter) - old for counter, old in zip(counters, before, strict=True)]
+    assert counts == [THREADS * ROUNDS] * len(counters), counts
+
+
+def a_lock_in_the_store_guards_a_database() -> None:
+    from txstore.conf import get_cluster
+    from txstore.transactions import current_transaction
+
+    def work(_: int) -> None:
+        txn = current_transaction()
+        run("right", "SELECT 1")
+        txn.execute("SELECT id FROM moves WHERE id = 'guard' FOR UPDATE")
+        increment("right", 300)
+
+    get_cluster().execute("INSERT INTO moves VALUES ('guard') ON CONFLICT DO NOTHING")
+    assert_no_update_is_lost(work, ("right", 300))
+
+
+def a_write_guards_a_database_that_commits_later() -> None:
+    def work(_: int) -> None:
+        run("right", "SELECT 1")
+        run("left", "UPDATE accounts SET balance = balance + 1 WHERE id = 301")
+        increment("right", 301)
+
+    assert_no_update_is_lost(work, ("left", 301), ("right", 301))
+
+
+def two_databases_guard_each_other() -> None:
+    """Each thread needs one of the two locks, and also holds one of its own in the other database."""
+
+    def work(number: int) -> None:
+        locker, writer = BOTH if number % 2 else BOTH[::-1]
+        run(writer, f"SELECT pg_advisory_xact_lock(302, {number})")
+        run(locker, "SELECT pg_advisory_xact_lock(302)")
+        increment(writer, 302)
+        increment(writer, 302)
+        run(locker, f"UPDATE accounts SET balance = balance WHERE id = {310 + number}")
+
+    assert_no_update_is_lost(work, ("left", 302), ("right", 302))
+
+
+def a_block_asks_only_when_it_changes_the_database() -> None:
+    from txstore.atomic import commands, distributed_atomic
+
+    for aliases, expected in ((["left"] * 3, []), (["left", "left", "right", "right", "left"], ["right", "left"])):
+        with (
+            patch.object(commands, "ask", return_value=[]) as ask,
+            distributed_atomic(using=BOTH),
+            distributed_atomic(using=BOTH),
+        ):
+            for alias in aliases:
+                increment(alias, 303)
+        assert [call.args[0].alias for call in ask.call_args_list] == expected
+
+
+def the_wait_leaves_the_transaction_as_it_was() -> None:
+    from txstore.atomic import distributed_atomic
+
+    with distributed_atomic(using=BOTH):
+        run("right", "SET LOCAL lock_timeout = '1min'")
+        increment("left", 304)
+        run("right", "set transaction isolation level serializable")  # this must precede every query
+        with connections["right"].connection.pipeline():
+            connections["right"].cursor().execute("UPDATE accounts SET balance = 0 WHERE id = 304")
+    assert balance("right", 304) == 0
+
+
+def more_threads_than_sessions_all_commit() -> None:
+    """Behind a small pool, those that wait for a commit in `left` would take the session that it needs."""
+
+    def work(number: int) -> None:
+        for alias in ("left", "right", "left"):
+            increment(alias, 320 + number)
+
+    before = balance("right", 320)
+    in_threads(work, threads=8)
+    assert balance("right", 320) == before + ROUNDS
+
+
+CASES = [
+    a_lock_in_the_store_guards_a_database,
+    a_write_guards_a_database_that_commits_later,
+    two_databases_guard_each_other,
+    a_block_asks_only_when_it_changes_the_database,
+    the_wait_leaves_the_transaction_as_it_was,
+]
+
+if __name__ == "__main__":
+    configure(**json.loads(sys.argv[2]))
+    next(case for case in [*CASES, more_threads_than_sessions_all_commit] if case.__name__ == sys.argv[1])()
