@@ -454,9 +454,10 @@ class CodeExecutor(ExternalExecutor):
             await self._write_whole_to_files(self._position(id))
         self._narrow_runs += int(self._has_new_rows or must_draw_again)
         self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
-        if self._has_new_rows or must_draw_again or not run.is_complete:
+        will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table
+        if will_differ or not run.is_complete:
             self._forget_lock_errors()
-        return self._has_new_rows or must_draw_again or bool(run.chosen)
+        return will_differ or bool(run.chosen)
 
     def _keep_readings_before(self, run: CodeResult, scans: list[int]) -> bool:
         """Lets the next run repeat only the times from before the first of these scans, which have found rows.

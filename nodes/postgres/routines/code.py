@@ -53,7 +53,7 @@ from nodes.sql import routines, sequences, tree
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.nested import Executions, NestedPlanner, is_read_whole
+from nodes.sql.gather.nested import Executions, Lookup, NestedPlanner, is_read_whole
 from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
@@ -118,11 +118,17 @@ class Discovery(msgspec.Struct, array_like=True):
     is_guarded: bool = False  # see withholding.py
     # The names of tables that a guarded statement need not close. Its caller has no code, and its own plan scans them.
     never_closed: set[str] = set()
+    closed_lookups: dict[bytes, list[Lookup]] = {}  # see `NestedPlanner`; they are read if their hash is `known`
+    stops: int = 0  # the number of runs that have met a closed table or a gate
 
     def open_tables(self, plan: GatherPlan) -> set[str]:
         """Returns the names of the tables that a guarded run may scan, even if its caller may not read them."""
         whole = {stored.table.name for at, stored in enumerate(plan.tables) if is_read_whole(at, self.known)}
         return whole | self.never_closed
+
+    def read_lookups(self) -> list[Lookup]:
+        """Returns the lookups in closed tables whose rows the run has."""
+        return [lookup for digest, group in self.closed_lookups.items() if digest in self.known for lookup in group]
 
     @property
     def omits_details(self) -> bool:
@@ -166,6 +172,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     readings_before_writes: int | None = None
     readings_before_tables: int | None = None
     has_unrepeatable_values: bool = False  # the next run would draw others
+    has_met_closed_table: bool = False  # it has stopped there, and so cannot count (withholding.py)
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -235,6 +242,8 @@ class _Run(Evaluation):
         self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
+        self._with_rows = [stored.table for at, stored in enumerate(plan.tables) if at in whole or self._work.rows[at]]
+        self._closed_ids: list[str] = []  # those of the closed tables and the gates
         self._written = [] if discovery.is_replayed else self._written
         if not all(database.entries.table(event.trigger) for event in discovery.events):
             return outcome
@@ -247,14 +256,15 @@ class _Run(Evaluation):
         outcome.seq_starts = self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
             dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code)
-            dependencies.add(self._locked_ids, self._before, whole)
+            dependencies.add(self._locked_ids, self._before, whole, self._closed_ids)
             if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
                 written = [plan.tables[at].table.name for at in plan.written]
                 drawn = [sequence.name for sequence, count in plan.sequences if count]
                 outcome.footprint = Footprint(written, drawn, discovery.exact_keys)
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
-                _Dependencies(database, self._work, self._recorder, outcome, self._code).add([], self._before, whole)
+                dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code)
+                dependencies.add([], self._before, whole, self._closed_ids)
         return outcome
 
     # -- before the statement
@@ -406,7 +416,7 @@ class _Run(Evaluation):
         if discovery.is_guarded:
             settings["txstore.salt"] = quote_literal(secrets.token_hex())
         script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
-        closed = self._close_tables()
+        self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
         self._recorder.refuse_times(connection.rows("; ".join([OWN_TIMES_SQL, "SAVEPOINT code", *script]))[0])
@@ -420,7 +430,7 @@ class _Run(Evaluation):
             connection.sandbox = Sandbox()
             self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
             if connection.is_open:
-                self._end_code(ending, free, closed)
+                self._end_code(ending, free)
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
@@ -429,19 +439,27 @@ class _Run(Evaluation):
             self._capture_events()
         return result
 
-    def _close_tables(self) -> str:
-        """Closes the tables that a guarded run must not scan yet. Returns their ids as an array, or "".
+    def _close_tables(self) -> None:
+        """Closes the tables that a guarded run must not scan yet, or gives them gates.
 
         That is needless while the run has no row that is withheld from its caller.
         """
         database = self._database
-        tables = [stored.table for stored in self._plan.tables]
-        if not self._discovery.is_guarded or not any(withholding.is_withheld(database, table) for table in tables):
-            return ""
-        others = filter(None, map(database.entries.table, self._ids.keys() - self._discovery.open_tables(self._plan)))
-        ids = [self._ids[table.name] for table in others if withholding.is_withheld(database, table)]
-        database.count_dead_entries(len(ids))
-        return self._aside(f"CALL txstore_close_tables({_ids(ids)}, true)")[0][0] if ids else ""
+        discovery = self._discovery
+        if not discovery.is_guarded or not any(withholding.is_withheld(database, table) for table in self._with_rows):
+            return
+        loaded = list(filter(None, map(database.entries.table, self._ids)))
+        gates = {} if discovery.has_run_ddl else withholding.gates(discovery.read_lookups(), loaded)  # DDL sees gates
+        # PostgreSQL checks a foreign key with ONLY, which passes any gate.
+        for reference in self._plan.references:
+            for at in (reference.child, reference.parent) if reference.key.name in discovery.exact_keys else ():
+                gates.pop(self._plan.tables[at].table.name, None)
+        open_tables = discovery.open_tables(self._plan)
+        names = [table.name for table in loaded if withholding.is_withheld(database, table)]
+        if closing := {self._ids[name]: gates.get(name) for name in names if name not in open_tables}:
+            database.count_dead_entries(len(closing) + 10 * len(gates))
+            encoded = quote_literal(msgspec.json.encode(closing).decode())
+            self._closed_ids = self._aside(f"CALL txstore_close_tables({encoded}, NULL)")[0][0].split()
 
     # -- after the statement
 
@@ -461,8 +479,8 @@ class _Run(Evaluation):
         self._database.connection.run("SET LOCAL search_path = pg_catalog")
         return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
 
-    def _end_code(self, ending: str, free: list[Result], closed: str) -> None:
-        """Runs `ending`, which switches the reports off, and opens the `closed` tables. Then it notes the sequences
+    def _end_code(self, ending: str, free: list[Result]) -> None:
+        """Runs `ending`, which switches the reports off, and opens the closed tables. Then it notes the sequences
         that the code has used, and moves the rows that SKIP LOCKED has chosen from `peeked` to the outcome. `free` has
         the rows of these tables from before the run.
         """
@@ -472,8 +490,8 @@ class _Run(Evaluation):
         except StoreError:  # a plan that stays cached could later run without being reported
             connection.close()
             raise
-        if closed:
-            self._aside(f"CALL txstore_close_tables('{closed}', false)")
+        if self._closed_ids:
+            self._aside(f"CALL txstore_reopen_tables({_ids(self._closed_ids)}); SELECT")
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
         peeked = self._discovery.peeked
         self._discovery.peeked = {}
@@ -594,17 +612,18 @@ class _Dependencies:
         outcome.may_catch_lock_errors = any(map(routines.may_catch_lock_errors, scripts))
         outcome.lock_timeout_ms = lock_timeout_ms(code, effects.assigned_values(database.connection, "lock_timeout"))
 
-    def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
+    def add(self, locked_ids: list[str], before: list[Result], whole: set[int], closed_ids: list[str]) -> None:
         """Extends the outcome's plan by what the run has reported, and decides whether the run is complete.
 
         `locked_ids` are the sequences that it has used. `before` has the earlier rows of the written tables. The run
-        has had all rows of the tables at the positions `whole`.
+        has had all rows of the tables at the positions `whole`, and could not scan the relations with `closed_ids`.
         """
         planner = self._planner
         outcome = self._outcome
         discovery = self._discovery
         assumed = _assumptions(self._plan, discovery)
-        statements, has_met_closed_table = self._until_closed_table(self._permitted(self._statements()))
+        statements, has_met_closed_table = _until_closed_table(self._permitted(self._statements()), closed_ids)
+        planner.closed = self._closed_tables([statement for statement, _ in statements])
         versions = self._versions()
         planner.known = set(discovery.known)
         planner.peeks_all = discovery.peeks_all
@@ -616,7 +635,11 @@ class _Dependencies:
         readings_before = list(self._recorder.readings_before.values())
         for (statement, executions), readings in zip(statements, readings_before, strict=False):
             planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
+        if has_met_closed_table and not self._may_open_by_keys():
+            planner.add_scans(statements[-1][0], None, readings_before[len(statements) - 1])
         planner.finish()
+        discovery.closed_lookups = discovery.closed_lookups | planner.closed_lookups
+        discovery.stops += has_met_closed_table
         self._add_sequences(locked_ids)
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
         discovery.is_replayed = self._recorder.changes_schema
@@ -628,7 +651,8 @@ class _Dependencies:
         outcome.readings_before_writes = self._recorder.readings_before_writes
         outcome.readings_before_tables = min(readings_before, default=None)
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
-        outcome.is_complete = assumed == _assumptions(planner.plan, discovery) and not has_met_closed_table
+        outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
+        outcome.has_met_closed_table = has_met_closed_table
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
@@ -731,11 +755,9 @@ class _Dependencies:
             self._refusal = NotSupported(privileges.refusal)
         return statements[:count]
 
-    def _until_closed_table(
-        self, statements: list[tuple[Node, Executions]]
-    ) -> tuple[list[tuple[Node, Executions]], bool]:
-        """Returns the statements up to the first one that scans a closed table, and whether there is one
-        (withholding.py). That one loses its executions, so that its whole tables are read.
+    def _closed_tables(self, statements: list[Node]) -> set[str]:
+        """Decides whether the statement is guarded. Returns the names of the scanned tables that a later run would have
+        to close (withholding.py).
         """
         database = self._database
         discovery = self._discovery
@@ -744,12 +766,18 @@ class _Dependencies:
         ):
             discovery.is_guarded = True
             discovery.never_closed = {entry.name for entry in map(database.entry_of, self._recorder.outermost) if entry}
-        open_tables = discovery.open_tables(self._plan) if discovery.is_guarded else set()
-        for at, (statement, _) in enumerate(statements if discovery.is_guarded else ()):
-            scanned = withholding.scanned_tables(database, statement)
-            if any(table.name not in open_tables and withholding.is_withheld(database, table) for table in scanned):
-                return [*statements[:at], (statement, None)], True
-        return statements, False
+        if not discovery.is_guarded:
+            return set()
+        ids = {id for statement in statements for id in withholding.scanned_ids(statement)}
+        scanned = filter(None, map(database.entry_of, ids))
+        withheld = {table.name for table in scanned if withholding.is_withheld(database, table)}
+        return withheld - discovery.open_tables(self._plan)
+
+    def _may_open_by_keys(self) -> bool:
+        """Returns whether the run has found new keys, which may let the next one pass where this one has stopped."""
+        read = self._discovery.read_lookups()
+        is_new = any(lookup not in read for group in self._planner.closed_lookups.values() for lookup in group)
+        return is_new and self._discovery.stops < withholding.MAX_STOPS
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
         """Returns the rows that the run has tried to write, by the position of their table, or None if they are
@@ -858,6 +886,16 @@ class _Dependencies:
         outcome.entries = list(
             dict.fromkeys(outcome.entries + [(entry.name, entry.id, entry.version) for entry in used + self._code])
         )
+
+
+def _until_closed_table(
+    statements: list[tuple[Node, Executions]], closed_ids: list[str]
+) -> tuple[list[tuple[Node, Executions]], bool]:
+    """Returns the statements up to the first one that scans a closed table or a gate, and whether there is one."""
+    for at, (statement, _) in enumerate(statements if closed_ids else ()):
+        if not withholding.scanned_ids(statement).isdisjoint(closed_ids):
+            return statements[: at + 1], True
+    return statements, False
 
 
 def _immediate_keys(plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:

@@ -14,7 +14,7 @@ from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.routines.recorder import Recorder
 from nodes.sql import tree
 from nodes.sql.schema import EntryKind
-from nodes.sql.tree import CmdType, Node
+from nodes.sql.tree import CmdType, Node, RTEKind
 
 
 class NestedPrivileges:
@@ -82,5 +82,7 @@ class NestedPrivileges:
 
     def _tables(self, ranges: list[Node]) -> dict[str, str]:
         """Returns the names of the users' tables among these items of a range table, by their ids."""
-        entries = {item["relid"]: self._database.entry_of(item["relid"]) for item in ranges if "relid" in item}
+        # A trigger's transition table has the id of its table too, but no probe.
+        ids = [item["relid"] for item in ranges if item["rtekind"] == RTEKind.RTE_RELATION]
+        entries = {id: self._database.entry_of(id) for id in ids}
         return {id: entry.name for id, entry in entries.items() if entry is not None and entry.kind == EntryKind.TABLE}

@@ -4,23 +4,33 @@ A SECURITY DEFINER function may return a secret unless it finds a row, such as a
 missing. The run's result is dropped, but its caller could sleep or lock a row by the secret.
 
 So a statement is *guarded* if the caller can compute with such results: in a DO block, in an object that it owns,
-or in an expression of its text. The tables that the caller may not read are then *closed* until the run has all
-their rows. PostgreSQL reports a plan that scans a closed table, and then refuses to start it.
+or in an expression of its text. As soon as a run has any row that the caller may not read, all such tables are *closed*
+until they are read whole. PostgreSQL reports a plan that scans a closed table, and then refuses to start it.
 
-*Invariant*: in a guarded statement, no code scans a part of a table that the caller may not read.
+A table that was read by some keys stays open, but gets a *gate*: an empty and closed child table, whose CHECK excludes
+these keys. PostgreSQL leaves the gate out of a plan only if it can prove that the scan needs no other keys.
+
+*Invariant*: in a guarded run that has withheld rows, no scan of a withheld table starts unless it has all its rows.
 """
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Container, Iterable
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.routines.recorder import functions_in
 from nodes.sql import tree
+from nodes.sql.gather.nested import Lookup
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
-from nodes.sql.tree import CoercionForm, Node
+from nodes.sql.tree import CoercionForm, Node, RTEKind
 from txstore.protocol.roles import ADMIN
 
+MAX_KEYS = 200  # of a gate; each planning compares its constants with all of them
+MAX_STOPS = 16  # after a statement's runs have stopped so often, the tables at which they stop are read whole
+
+_BYPASSES_GATES = re.compile(r"\bpg_inherits\b|(?:\b(?:from|join|update|into|using|table)|,)\s*only\b", re.I)
 _SLEEPS = {"2626", "3935", "3936"}  # the ids of pg_sleep, pg_sleep_for and pg_sleep_until
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _PASSIVE = {"TARGETENTRY", "VAR", "CONST", "AGGREF"}  # these nodes only hand on the columns of a result
@@ -92,8 +102,24 @@ def is_withheld(database: EmbeddedDatabase, table: TableDef) -> bool:
     return not database.roles.holds(database.context.role_id, "SELECT", current, entries.database)
 
 
-def scanned_tables(database: EmbeddedDatabase, statement: Node) -> list[TableDef]:
-    """Returns the entries that the scans of a plan read."""
+def gates(lookups: list[Lookup], loaded: list[TableDef]) -> dict[str, list[dict[str, list[int | str]]]]:
+    """Returns the `Lookup.values` of each table that can get a gate, given all entries that the code may use."""
+    if not lookups:
+        return {}
+    if any(_BYPASSES_GATES.search(entry.script) for entry in loaded if entry.kind in (*ROUTINES, EntryKind.VIEW)):
+        return {}
+    by_table: dict[str, list[dict[str, list[int | str]]]] = {}
+    for lookup in lookups:
+        by_table.setdefault(lookup.table, []).append(lookup.values)
+    return {name: group for name, group in by_table.items() if sum(map(_key_count, group)) <= MAX_KEYS}
+
+
+def _key_count(values: dict[str, list[int | str]]) -> int:
+    return math.prod(map(len, values.values()))
+
+
+def scanned_ids(statement: Node) -> set[str]:
+    """Returns the ids of the relations that the scans of a plan read."""
     nodes = tree.walk([statement["planTree"], statement["subplans"]])
     ranges = [statement["rtable"][int(node["scanrelid"]) - 1] for node in nodes if node.get("scanrelid", "0") != "0"]
-    return [entry for item in ranges if (entry := database.entry_of(item.get("relid", "0")))]
+    return {item["relid"] for item in ranges if item["rtekind"] == RTEKind.RTE_RELATION}

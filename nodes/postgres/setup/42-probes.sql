@@ -44,10 +44,47 @@ CREATE FUNCTION pg_catalog.txstore_denied(wanted json) RETURNS TABLE (statement 
             ELSE has_any_column_privilege((w ->> 1)::oid, (w ->> 2)::oid, name) END;
 END $$;
 
--- Closes these tables, so that PostgreSQL plans a scan but does not start it, or opens them (routines/withholding.py).
--- It returns those that have changed, because a materialized view may have been unfilled before.
-CREATE PROCEDURE pg_catalog.txstore_close_tables(INOUT ids oid[], closes bool) SECURITY DEFINER LANGUAGE plpgsql
+-- Makes a closed child table, which the planner leaves out of a scan that stays within these lookups. Each of them maps
+-- columns to their values (routines/withholding.py). The keys may be secrets, so the CHECK remains only in the backend's
+-- cache. If that loses it, the gate is in every plan.
+CREATE FUNCTION pg_catalog.txstore_gate(target regclass, lookups jsonb) RETURNS oid LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET allow_system_table_mods = on AS $$
+DECLARE name text := 'pg_catalog.txstore_gate_' || target::oid; gate oid; condition text; BEGIN
+    SELECT string_agg((
+        SELECT string_agg((
+            SELECT '(' || string_agg(format(
+                CASE jsonb_typeof(item) WHEN 'number' THEN '%I = %L::int8' ELSE '%I = %L' END, key, item #>> '{}'), ' OR ') || ')'
+            FROM jsonb_array_elements(items) AS item), ' AND ')
+        FROM jsonb_each(lookup) AS columns (key, items)), ' OR ')
+    INTO condition FROM jsonb_array_elements(lookups) AS lookup;
+    EXECUTE format('CREATE TABLE %s AS TABLE %s WITH NO DATA', name, target);
+    EXECUTE format('ALTER TABLE %s ADD CHECK ((%s) IS NOT TRUE)', name, condition);
+    gate := name::regclass;
+    INSERT INTO pg_inherits VALUES (gate, target, 1, false);  -- INHERITS would copy constraints that are NOT VALID as valid
+    UPDATE pg_class SET relhassubclass = true WHERE oid = target;
+    UPDATE pg_class SET relispopulated = false WHERE oid = gate;
+    EXECUTE format('SELECT FROM %s WHERE false', name);  -- fills the cache
+    DELETE FROM pg_constraint WHERE conrelid = gate;
+    RETURN gate;
+END $$;
+
+-- Takes the lookups of each table by its id, and gives it a gate. It closes a table that has null instead, so that
+-- PostgreSQL plans a scan but does not start it. `ids` lacks a materialized view that was unfilled before.
+CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE each record; BEGIN
+    FOR each IN SELECT oid, relkind, value FROM jsonb_each(tables) JOIN pg_class ON oid = key::oid WHERE relispopulated LOOP
+        IF each.value = 'null' OR each.relkind <> 'r' THEN
+            UPDATE pg_class SET relispopulated = false WHERE oid = each.oid;
+            ids := concat_ws(' ', ids, each.oid);
+        ELSE
+            ids := concat_ws(' ', ids, txstore_gate(each.oid, each.value));
+        END IF;
+    END LOOP;
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_reopen_tables(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
-    WITH changed AS (UPDATE pg_class SET relispopulated = NOT closes WHERE oid = ANY(ids) AND relispopulated = closes RETURNING oid)
-    SELECT ARRAY(TABLE changed) INTO ids;
+    WITH gates AS (DELETE FROM pg_inherits WHERE inhrelid = ANY(ids) RETURNING inhrelid, inhparent)
+    UPDATE pg_class SET relispopulated = true, relhassubclass = false
+        WHERE oid = ANY(ARRAY(SELECT unnest(ids) EXCEPT SELECT inhrelid FROM gates UNION SELECT inhparent FROM gates));
 END $$;

@@ -31,8 +31,9 @@ from nodes.sql.gather.steps import ComputeValues
 from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
-from nodes.sql.schema import EntryKind, TableDef, WaitPolicy
+from nodes.sql.schema import BIGINT, TEXT, UUID, EntryKind, TableDef, WaitPolicy
 from nodes.sql.tree import CmdType, Node, OnConflictAction, ParamKind
+from nodes.sql.values import types
 from txstore.errors import NotSupported
 
 MAX_SEPARATE = 8  # more lookups that differ only in their values are merged into one scan
@@ -54,6 +55,13 @@ class Execution(NamedTuple):
 type Executions = Mapping[tuple[str, ...], Execution] | None
 
 
+class Lookup(NamedTuple):
+    """Stands for all rows of a table in which each of the named columns has one of its `values`."""
+
+    table: str
+    values: dict[str, list[int | str]]
+
+
 class NestedPlanner(GatherPlanner):
     """Plans the reads that the statements of one run need. Call `add_writes` with all of them, then `add_scans` for
     each, and then `finish`.
@@ -66,6 +74,9 @@ class NestedPlanner(GatherPlanner):
     The caller sets `known`, `versions` and `peeks_all` first. Afterwards, `has_upserts` says whether a statement has ON
     CONFLICT, and `joins_written_rows` whether a join takes its values from a table that the run writes.
     `readings_before` has the `Execution.clock_readings` of each scan.
+
+    The caller may also name `closed` tables (nodes/postgres/routines/withholding.py). These are read whole, or by a
+    `Lookup` without any further condition. `closed_lookups` has the new ones, by the hash of their scans.
     """
 
     def __init__(
@@ -80,6 +91,8 @@ class NestedPlanner(GatherPlanner):
         self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
         self.readings_before: list[int] = []
+        self.closed: set[str] = set()
+        self.closed_lookups: dict[bytes, list[Lookup]] = {}
         # By kind, the lookups that wait for `finish`, each with its `Execution.clock_readings`.
         self._lookups: dict[tuple[object, ...], list[tuple[Scan, int]]] = {}
 
@@ -160,9 +173,13 @@ class NestedPlanner(GatherPlanner):
                 tree.bind(constants, values)
                 self._add_execution(statement, nodes, is_plain, execution)
         if executions is None or len(self.plan.scans) > MAX_SCANS:
-            for node in [candidate for candidate in nodes if candidate.get("scanrelid", "0") != "0"]:
-                if scanned := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
-                    self.add_table(scanned[0], clock_readings, bool(statement["rowMarks"]))
+            self._add_tables(statement, nodes, clock_readings)
+
+    def _add_tables(self, statement: Node, nodes: list[Node], clock_readings: int) -> None:
+        """Adds a scan of each whole table that these nodes of a plan read."""
+        for node in [candidate for candidate in nodes if candidate.get("scanrelid", "0") != "0"]:
+            if scanned := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
+                self.add_table(scanned[0], clock_readings, bool(statement["rowMarks"]))
 
     def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool, execution: Execution) -> None:
         """Adds the scans of a plan whose constants are those of one execution.
@@ -172,6 +189,10 @@ class NestedPlanner(GatherPlanner):
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
         scans = collector.scans
+        closed = [scan for scan in scans if self.plan.tables[scan.table].table.name in self.closed]
+        if any(scan.wait == WaitPolicy.SKIP_LOCKED or not _key_filters(scan) for scan in closed):
+            self._add_tables(statement, nodes, execution.clock_readings)
+            return
         if is_plain and len(scans) == 1:
             self._limit(collector, statement["planTree"])
         # The first rows are not enough if the run updates or deletes rows of the table.
@@ -182,6 +203,8 @@ class NestedPlanner(GatherPlanner):
         for scan in scans:
             scan.equal = [widened for equal in scan.equal if (widened := self._with_written(scans, equal))]
             scan.planning = execution.planning
+        if closed:
+            self._widen_to_lookups(closed, scans)
         # A loop may repeat one lookup with many values. `finish` merges those of one kind.
         if len(scans) == 1 and _is_lookup(scans[0]) and not execution.planning:
             (scan,) = scans
@@ -190,6 +213,20 @@ class NestedPlanner(GatherPlanner):
             self._lookups.setdefault(kind, []).extend([(scan, execution.clock_readings)] if self._is_new(scans) else ())
         elif self._is_new(scans):
             self._append(scans, collector.covered, execution.clock_readings)
+
+    def _widen_to_lookups(self, closed: list[Scan], scans: list[Scan]) -> None:
+        """Leaves only the keys of the `closed` ones among a statement's scans, and notes these lookups."""
+        lookups = []
+        for scan in closed:
+            scan.equal = _key_filters(scan)
+            scan.conjuncts = []
+            scan.ranges = []
+            scan.first_by = None
+            scan.has_like = False
+            table = self.plan.tables[scan.table].table
+            values = {table.columns[equal.column].name: equal.constants for equal in scan.equal}
+            lookups.append(Lookup(table.name, values))
+        self.closed_lookups[_hash_of(scans)] = lookups
 
     def add_table(self, table: int, clock_readings: int, locks: bool = False) -> None:
         """Adds a scan of the whole table at this position in the plan. With `locks`, it locks the rows for update."""
@@ -360,6 +397,18 @@ def _is_lookup(scan: Scan) -> bool:
     """Returns whether the scan has equalities with constants only, and no LIMIT, NOWAIT or SKIP LOCKED."""
     are_constant = all(equal.computed is None and equal.source is None for equal in scan.equal)
     return bool(scan.equal) and are_constant and scan.first_by is None and scan.wait == WaitPolicy.WAIT
+
+
+def _key_filters(scan: Scan) -> list[EqualityFilter]:
+    """Returns the scan's equalities between a column and constant integers, texts or UUIDs, one for each column."""
+    by_column = {
+        equal.column: equal
+        for equal in scan.equal
+        if equal.column >= 0 and types.family(equal.type) in (BIGINT, TEXT, UUID) and not equal.folding
+        if equal.computed is None and equal.source is None and equal.array < 0
+        if equal.constants and all(type(value) in (int, str) for value in equal.constants)
+    }
+    return list(by_column.values())
 
 
 def _merged(scans: list[Scan]) -> Scan:

@@ -8,7 +8,7 @@ import pytest
 from tests.support.sql_server import PASSWORD
 
 # `is_known` brings the secret's row into a run that has not looked for its embargo yet.
-SCHEMA = """
+SCHEMA = r"""
     CREATE TABLE secrets (id int PRIMARY KEY, pin int); CREATE TABLE embargoes (id int PRIMARY KEY);
     INSERT INTO secrets SELECT n, n + 40 FROM generate_series(1, 50) AS n; INSERT INTO embargoes VALUES (2);
     CREATE FUNCTION is_known(n int) RETURNS bool SECURITY DEFINER LANGUAGE plpgsql
@@ -18,6 +18,15 @@ SCHEMA = """
         RETURN (SELECT pin FROM secrets WHERE id = n); END $$;
     CREATE FUNCTION set_pin(n int) RETURNS int SECURITY DEFINER LANGUAGE sql
         AS 'UPDATE secrets SET pin = pin + 1 WHERE id = n RETURNING pin';
+    CREATE TABLE cards (id uuid PRIMARY KEY, holder varchar(20) UNIQUE, secret int8 REFERENCES secrets, uses int);
+    INSERT INTO cards VALUES (md5('a')::uuid, 'O''Neil\', 4, 0), (md5('b')::uuid, 'Kim', 2, 0);
+    CREATE FUNCTION use_card(name text) RETURNS int SECURITY DEFINER LANGUAGE plpgsql AS $$ DECLARE card cards; BEGIN
+        SELECT * INTO card FROM cards WHERE holder = name AND uses < 2 FOR UPDATE;
+        UPDATE cards SET uses = uses + 1 WHERE id = card.id;
+        RETURN pin(card.secret::int); END $$;
+    INSERT INTO cards VALUES (md5('c')::uuid, '47', 3, 0);
+    CREATE FUNCTION joined(n int) RETURNS int8 SECURITY DEFINER LANGUAGE sql
+        AS 'SELECT s.id::int8 FROM cards JOIN secrets AS s ON s.id = secret WHERE holder = n::text';
     CREATE VIEW released AS SELECT * FROM secrets WHERE id NOT IN (TABLE embargoes);
     CREATE FUNCTION ticket() RETURNS int SECURITY DEFINER LANGUAGE sql AS 'SELECT hashtext(gen_random_uuid()::text)';
     CREATE TABLE marks (id int PRIMARY KEY); INSERT INTO marks SELECT generate_series(0, 255);
@@ -73,7 +82,7 @@ def test_a_function_of_the_caller_cannot_either(server, prober):
 
 
 def test_the_default_of_the_callers_table_counts_as_its_code(server, prober):
-    prober.execute("CREATE TABLE bait (n int DEFAULT CASE WHEN is_known(2) THEN pin(2) END)")
+    prober.execute("CREATE TABLE bait (n int DEFAULT CASE WHEN joined(47) > 0 THEN pin(2) END)")
     with prober.transaction():
         assert prober.execute("INSERT INTO bait DEFAULT VALUES RETURNING n").fetchone() == (0,)
         assert is_locked(server, "secrets", 50)
@@ -82,22 +91,125 @@ def test_the_default_of_the_callers_table_counts_as_its_code(server, prober):
 @pytest.mark.parametrize(
     ("query", "answer", "is_guarded"),
     [
-        ("SELECT pin(3)", 43, False),
-        ("SELECT pin(abs(id))::int8 FROM marks WHERE id = 3", 43, False),
-        ("SELECT max(n) FROM pin(3) AS n", 43, False),
-        ("SELECT pin + 1, is_known(3) FROM released WHERE id = 3", 44, False),
-        ("SELECT pin(3), pg_sleep(0)", 43, True),
-        ("SELECT CASE WHEN is_known(2) THEN pin(2) END", 0, True),
-        ("SELECT length(repeat('x', n)) FROM pin(3) AS n", 43, True),
-        ("SELECT n + 0 FROM CAST(pin(3) AS int8) AS n", 43, True),
-        ("SELECT n FROM (SELECT pin(3) AS n)", 43, True),
-        ("SELECT pin(pin(3))", 83, True),
+        ("SELECT joined(47)", 3, False),
+        ("SELECT joined(abs(id))::int8 FROM marks WHERE id = 47", 3, False),
+        ("SELECT max(n) FROM joined(47) AS n", 3, False),
+        ("SELECT pin + 1, joined(47) FROM released WHERE id = 3", 44, False),
+        ("SELECT joined(47), pg_sleep(0)", 3, True),
+        ("SELECT CASE WHEN joined(47) > 0 THEN pin(2) END", 0, True),
+        ("SELECT length(repeat('x', n::int)) FROM joined(47) AS n", 3, True),
+        ("SELECT n + 0 FROM CAST(joined(47) AS int) AS n", 3, True),
+        ("SELECT n FROM (SELECT joined(47) AS n)", 3, True),
+        ("SELECT pin(joined(47)::int)", 43, True),
     ],
 )
-def test_only_a_text_that_computes_with_a_result_reads_the_whole_table(server, prober, query, answer, is_guarded):
+def test_only_a_text_that_computes_with_a_result_reads_a_joined_table_whole(server, prober, query, answer, is_guarded):
     with prober.transaction():
         assert prober.execute(query).fetchone()[0] == answer
         assert is_locked(server, "secrets", 50) == is_guarded
+
+
+@pytest.mark.parametrize(
+    ("query", "answer"),
+    [
+        ("SELECT pin(3) + 1", 44),
+        ("SELECT pin(pin(3))", 83),
+        ("SELECT CASE WHEN is_known(2) THEN pin(2) END", 0),
+        ("SELECT count(*) FROM marks WHERE id BETWEEN 1 AND 40 AND pin(id) > 0", 39),
+        ("SELECT set_pin(7) + set_pin(7)", 97),
+        ("SELECT use_card('O''Neil\\') + use_card('Kim')", 44),
+        ("SELECT count(*) FROM generate_series(1, 3) WHERE use_card('Kim') = 0", 2),
+    ],
+)
+def test_a_guarded_statement_reads_only_the_keys_that_it_looks_up(server, prober, query, answer):
+    with prober.transaction(force_rollback=True):
+        assert prober.execute(query).fetchone() == (answer,)
+        assert not is_locked(server, "secrets", 50)
+
+
+@pytest.mark.long
+def test_a_long_chain_of_lookups_ends_with_the_whole_table(server, prober):
+    with prober.transaction():
+        prober.execute("""DO $$ BEGIN IF is_known(1) THEN
+            FOR n IN 100..130 LOOP ASSERT NOT is_known(n); END LOOP; END IF; END $$""")
+        assert is_locked(server, "secrets", 50)
+
+
+@pytest.mark.parametrize("first", ["pin(3)", "set_pin(3)"])
+def test_a_scan_stops_before_it_misses_a_row_of_a_table_that_is_partly_read(server, prober, first):
+    """Once the run has the secret 2 and the key 3 of the embargoes, `pin` would find no embargo for that secret."""
+    with prober.transaction(force_rollback=True):
+        prober.execute(f"""DO $$ DECLARE n int; BEGIN PERFORM pin(3), {first};
+            IF is_known(2) THEN n := pin(2); PERFORM FROM marks WHERE id = n; END IF; END $$""")
+        assert [is_locked(server, "marks", 0), is_locked(server, "marks", 42)] == [True, False]
+        assert not is_locked(server, "embargoes", 50)
+
+
+WRITTEN = """
+    CREATE TABLE boxes (id int PRIMARY KEY, n int CHECK (n >= 0), twice int GENERATED ALWAYS AS (n * 2) STORED);
+    CREATE TABLE items (box int REFERENCES boxes ON DELETE CASCADE, name text, PRIMARY KEY (box, name));
+    CREATE TABLE moved (n int8); INSERT INTO boxes SELECT n, n FROM generate_series(1, 5) AS n;
+    INSERT INTO items VALUES (1, 'a'), (1, 'b'), (2, 'a');
+    CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+        AS $$ BEGIN INSERT INTO moved SELECT sum(twice) FROM changed; RETURN NULL; END $$;
+    CREATE TRIGGER note AFTER UPDATE ON boxes REFERENCING NEW TABLE AS changed EXECUTE FUNCTION note();
+    CREATE FUNCTION contents() RETURNS text SECURITY DEFINER LANGUAGE sql AS $$ SELECT concat(
+        ARRAY(SELECT b FROM boxes AS b ORDER BY id), ARRAY(SELECT i FROM items AS i ORDER BY 1), ARRAY(TABLE moved)) $$
+"""
+
+
+@pytest.fixture(scope="module")
+def owner(server, prober):
+    with server.connect(dbname="withheld") as connection:
+        connection.execute(WRITTEN)
+        yield connection
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+@pytest.mark.parametrize(
+    "body",
+    [
+        "UPDATE boxes SET n = n + 1 WHERE id IN (1, 2) AND n > 1 RETURNING twice INTO found_n",
+        "UPDATE boxes SET id = 9 WHERE id = 3; SELECT n INTO found_n FROM boxes WHERE id = 9",
+        "DELETE FROM boxes WHERE id = 1; SELECT count(*) INTO found_n FROM items WHERE box = 1 AND name = 'a'",
+        "INSERT INTO boxes VALUES (4, 0) ON CONFLICT (id) DO UPDATE SET n = boxes.n + 1 RETURNING n INTO found_n",
+        "MERGE INTO boxes USING (SELECT 2 AS k) ON id = k WHEN MATCHED THEN UPDATE SET n = 7",
+        "SELECT count(*) INTO found_n FROM boxes JOIN items ON box = id WHERE id = 1",
+        "SELECT length(min(name)) INTO found_n FROM items WHERE box = 1",
+        "SELECT n INTO found_n FROM ONLY boxes WHERE id = 4",
+        "SELECT n INTO found_n FROM boxes WHERE id IN (4, 5) ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
+        "SELECT n INTO found_n FROM boxes WHERE id = 5000000000",
+        "BEGIN INSERT INTO items VALUES (8, 'a'); EXCEPTION WHEN foreign_key_violation THEN found_n := -1; END",
+        "ALTER TABLE boxes ADD note text",
+    ],
+)
+def test_a_guarded_call_does_what_it_does_for_a_superuser(owner, prober, body, level):
+    """The first query brings rows into the next run, so that it has gates."""
+    owner.execute(f"""CREATE OR REPLACE FUNCTION work() RETURNS int SECURITY DEFINER LANGUAGE plpgsql AS $$
+        DECLARE found_n int; BEGIN SELECT n INTO found_n FROM boxes WHERE id = 1; {body}; RETURN found_n; END $$""")
+    outcomes = []
+    for connection in (owner, prober):
+        with connection.transaction(force_rollback=True):
+            connection.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+            queries = "SELECT work() + 0", "SELECT contents()"
+            outcomes.append([connection.execute(query).fetchone() for query in queries])
+    owner.execute("DROP FUNCTION work")
+    assert outcomes[0] == outcomes[1]
+
+
+def test_a_handler_of_a_guarded_call_catches_a_failed_nowait(owner, prober):
+    owner.execute("""CREATE FUNCTION claim(n int) RETURNS bool SECURITY DEFINER LANGUAGE plpgsql AS $$ BEGIN
+        PERFORM FROM secrets WHERE id = n FOR UPDATE NOWAIT; RETURN true;
+        EXCEPTION WHEN lock_not_available THEN RETURN false; END $$""")
+    with owner.transaction():
+        owner.execute("SELECT FROM secrets WHERE id = 2 FOR UPDATE")
+        claims = prober.execute("SELECT array_agg(claim(n)) FROM generate_series(1, 3) AS n").fetchone()
+    assert claims == ([True, False, True],)
+
+
+def test_the_catalog_does_not_show_the_keys_that_a_function_has_looked_up(prober):
+    prober.execute("""DO $$ BEGIN ASSERT pin(3) = 43;
+        ASSERT NOT EXISTS (SELECT FROM pg_constraint WHERE pg_get_constraintdef(oid) ~ 'IS NOT TRUE'); END $$""")
 
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
