@@ -14,6 +14,7 @@ from monitoring.advice import statements
 from monitoring.advice.base import Advice
 from monitoring.workload import usage
 from monitoring.workload.statements import Selection
+from txstore.protocol.visibility import EVERYTHING, NOTHING
 from txstore.protocol.workload import LoopCounts, ScanCounts, StatementCounts, StatisticsPeriod, Workload
 
 pytestmark = pytest.mark.django_db
@@ -32,8 +33,9 @@ def advise(
     now = timezone.now()
     usage.copy(cluster, now)
     selection = Selection(usage.Interval.covering(now - timedelta(minutes=5), now + timedelta(minutes=1)), **selected)
-    indexes = statements.missing_indexes(selection, lambda database, table: VERSION, may_read)
-    return [*indexes, *statements.loops(selection, may_read)]
+    visibility = EVERYTHING if may_read else NOTHING
+    indexes = statements.missing_indexes(selection, lambda database, table: VERSION, visibility)
+    return [*indexes, *statements.loops(selection, visibility)]
 
 
 @pytest.mark.parametrize("may_read", [False, True])

@@ -66,7 +66,7 @@ def test_the_default_rights_cover_rows_locks_and_own_decisions(shop: Cluster) ->
     assert shop.run(lambda txn: txn.execute("DELETE FROM items WHERE id = 1").row_count) == 1
     assert shop.load("items", [{"id": 2}]) == 1
     shop.execute(*decision(decisions.user(shop)))
-    (row,) = decisions.older_than(shop, timedelta(hours=-1), "db")
+    (row,) = decisions.older_than(shop, timedelta(hours=-1), decisions.Location("db", decisions.name_of("default")))
     decisions.delete(shop, [row])
     assert not decisions.is_commit(shop, row)
 

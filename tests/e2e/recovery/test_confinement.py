@@ -118,7 +118,8 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         query = f"SELECT proname FROM pg_proc WHERE has_function_privilege('public', oid, 'EXECUTE') AND {condition}"
         return {name for (name,) in superuser.execute(query)}
 
-    assert public("prokind = 'p'") == set()
+    # The worker calls these while its transaction has a user's role. Users are refused (test_intrusion.py).
+    assert public("prokind = 'p'") == {"txstore_become", "txstore_lend_role"}
     assert public("oid IN (SELECT lanvalidator FROM pg_language)") == set()
     # These run as the superuser, so they must never get an object of a user.
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
@@ -127,10 +128,12 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_ask_session",
         "txstore_cluster_rows",
         "txstore_figures",
+        "txstore_lend_role",
         "txstore_mark",
         "txstore_number_planning",
+        "txstore_read_clock",
     }
-    assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8}'") == set()
+    assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8, regrole}'") == set()
     is_ours_and_text = "oid >= 12000 AND pronamespace = 11 AND probin IS NULL AND prosqlbody IS NULL AND prokind <> 'a'"
     assert public(f"{is_ours_and_text} AND concat(proconfig) !~ 'search_path=pg_catalog'") == {
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",

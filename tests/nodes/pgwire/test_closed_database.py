@@ -23,6 +23,14 @@ def secrets_in(*texts):
     return {secret for secret in SECRETS for text in texts if secret in str(text)}
 
 
+def all_periods(client):
+    """Reads page by page, because a reply has only the oldest periods, and other tests have used this cluster."""
+    periods = []
+    while page := client.statistics({period.node: period.number for period in periods}).periods:
+        periods += page
+    return periods
+
+
 @pytest.fixture
 def web(server):
     web = WebServer(server.cluster, TXSTORE_SERVERS=f"postgresql://{HOST}:{server.port}")
@@ -95,8 +103,8 @@ def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
             assert api.txn_status(aborted).body["reason"] is None
             assert admin_api.txn_status(aborted).body["reason"]
             assert "waiting for a lock" in rest("running")
-            eventually(lambda: secrets_in(cluster.statistics({})), "a period of statistics")
-            assert not secrets_in(client.statistics({}))
+            eventually(lambda: secrets_in(all_periods(cluster)), "a period of statistics")
+            assert not secrets_in(all_periods(client))
 
             connection.execute("GRANT CONNECT ON DATABASE vault TO rita")
             for name, report in reports.items():

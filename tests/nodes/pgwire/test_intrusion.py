@@ -48,6 +48,13 @@ def test_our_routines_cannot_be_compiled_with_the_types_of_a_user(mallory):
         mallory.execute("SELECT 'text', plpgsql_validator('set_config'::regproc), set_config('a.b', 'c', true)")
 
 
+@pytest.mark.parametrize("procedure", ["txstore_become", "pg_catalog.txstore_lend_role"])
+@pytest.mark.parametrize("form", ["CALL {}", "DO $$ BEGIN CALL {}; END $$"])
+def test_a_role_cannot_call_the_procedures_that_switch_roles(mallory, procedure, form):
+    with pytest.raises(psycopg.NotSupportedError):
+        mallory.execute(form.format(f"{procedure}('txstore')"))
+
+
 def test_replaced_built_in_functions_run_no_code_of_a_definers_caller(admin, mallory):
     admin.execute("""CREATE FUNCTION stamp() RETURNS text SECURITY DEFINER RETURN concat(now(), session_user,
         current_setting('timezone'), current_schema, (SELECT count(*) FROM pg_settings))""")

@@ -13,7 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_MS
 from txstore.client import Cluster, Transaction
 from txstore.errors import StoreError
+from txstore.protocol.json_numbers import JsonFloat
 from txstore.protocol.requests import Result
 
 REFUSED = "0A000"
@@ -133,8 +134,8 @@ def _parse_timestamp(text: str) -> datetime | str:
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {
-    "json": json.loads,
-    "jsonb": json.loads,
+    "json": partial(json.loads, parse_float=JsonFloat),
+    "jsonb": partial(json.loads, parse_float=JsonFloat),
     "timestamp": _parse_timestamp,
     "timestamptz": _parse_timestamp,
     "time": lambda text: text.ljust(15, "0") if "." in text else text,

@@ -191,7 +191,7 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     random = ["random_block", "random_bytes", "repeatable_sample", "repeatable_uuid"]
     built_in = ["array_sample", "array_shuffle", "gen_random_uuid", "uuidv4", "uuidv7"]
     reviewed = {"cluster_rows", "lock_table", "number_planning", *random, *[f"real_{name}" for name in built_in]}
-    reviewed |= {"ask_session", "figures"}
+    reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
     assert {name.removeprefix("txstore_") for (name,) in store.execute(volatile).rows} == reviewed
 
 

@@ -210,9 +210,10 @@ class SchemaChanger:
             except StoreError as error:
                 if UNCONVERTED not in error.info.detail:
                     raise
-                await statements.wait_for_conversion(error.info, self.deadline)
+                unconverted = error.info
             else:
                 return plan
+            await statements.wait_for_conversion(unconverted, self.deadline)
 
     def _refuse_coordination_tables(self, plan: DdlPlan) -> None:
         """Raises NotSupported if a user's change would lock one of the COORDINATION_TABLES for more than a moment.

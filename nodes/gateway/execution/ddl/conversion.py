@@ -86,16 +86,19 @@ class CatalogConverter:
                     await change(txn, sql, self._context_of(txn, index))
             await txn.publish(deadline)
 
+        failure: StoreError | None = None
         try:
             await run_internal_txn(gateway, 0, deadline, partial(work, True))
         except StoreError as error:
             if not indexes or (error.info.retryable and gateway.host.now < deadline):
                 raise
+            failure = error
+        if failure is not None:
             deadline = gateway.host.now + TIMEOUT_TICKS
             await run_internal_txn(gateway, 0, deadline, partial(work, False))
             for index in indexes:
                 subject = f"the index {index.sql_name} in the database {self._database_of(index)}"
-                log.warning("%s may have wrong keys: drop it, and create it again (%s)", subject, error)
+                log.warning("%s may have wrong keys: drop it, and create it again (%s)", subject, failure)
         await gateway.statements.refresh_catalog(deadline)
 
     def _had_old_keys(self, entry: TableDef) -> bool:
