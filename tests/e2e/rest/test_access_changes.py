@@ -152,6 +152,18 @@ def test_reactivating_revives_no_browser_session(shell, web, superuser):
     browser_of(web, "ada")
 
 
+@pytest.mark.parametrize("may_connect", [True, False])
+def test_nologin_and_login_leave_the_permission_to_connect_as_it_is(shell, superuser, may_connect):
+    name = f"paused_{may_connect}".lower()
+    superuser.execute(f"CREATE USER {name}")
+    permissions = f"User.objects.get(username={name!r}).user_permissions"
+    if not may_connect:
+        shell(f"follower.change(lambda: {permissions}.clear())")
+    for option in ("NOLOGIN", "LOGIN"):
+        superuser.execute(f"ALTER USER {name} {option}")
+        assert shell(f"follower.change(lambda: {permissions}.filter(codename='connect').exists())") == may_connect
+
+
 def test_the_password_forms_list_the_tokens_and_revoke_them_unless_told_otherwise(shell, web, admin):
     pk = new_user(shell, "bea")
     own = browser_of(web, "bea")

@@ -149,7 +149,7 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         if login.account.is_unconfirmed:
             raise Unavailable(login.account.unconfirmed_message)
         message = f'the user "{name}" may not read the store'
-        raise FatalError(message, "28000", "That requires the group readers or writers.")
+        raise FatalError(message, "28000", "Grant it a privilege, or the permission txstore.connect.")
     return login
 
 

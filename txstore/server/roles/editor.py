@@ -55,6 +55,8 @@ class RoleEditor:
         self._save_as(account, name)
         self._ids[name] = (FIRST_USER if isinstance(account, User) else FIRST_GROUP) + account.pk
         self.alter(name, change)
+        # A later LOGIN only activates the user, so it does not bring this back after it was taken away.
+        _set_permission(account, CONNECT, isinstance(account, User))
         self.set_membership(change.member_of, [name], True)
         self.set_membership([name], change.members, True)
 
@@ -74,15 +76,8 @@ class RoleEditor:
                 self.notices += [f"the new password revokes the API token {token}" for token in revoked]
         elif flags.get("login") or flags.get("superuser") or change.password is not None:
             raise NotSupported(f'LOGIN, SUPERUSER or PASSWORD for the group "{name}": create the role with LOGIN')
-        permissions = account.user_permissions if isinstance(account, User) else account.permissions
-        for flag, permission in (("login", CONNECT), ("createdb", CREATE_DATABASE)):
-            if flag in flags:
-                app_label, codename = permission.split(".")
-                row = Permission.objects.get(content_type__app_label=app_label, codename=codename)
-                if flags[flag]:
-                    permissions.add(row)
-                else:
-                    permissions.remove(row)
+        if "createdb" in flags:
+            _set_permission(account, CREATE_DATABASE, flags["createdb"])
 
     def rename(self, name: str, new_name: str) -> None:
         account = self._account(name)
@@ -173,3 +168,13 @@ class RoleEditor:
         except ValidationError:
             raise NotSupported(f'the user name "{name}": use only letters, digits and @.+-_') from None
         account.save()
+
+
+def _set_permission(account: User | Group, permission: str, is_given: bool) -> None:
+    app_label, codename = permission.split(".")
+    row = Permission.objects.get(content_type__app_label=app_label, codename=codename)
+    permissions = account.user_permissions if isinstance(account, User) else account.permissions
+    if is_given:
+        permissions.add(row)
+    else:
+        permissions.remove(row)
