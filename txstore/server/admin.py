@@ -56,7 +56,7 @@ class Groups(RefusalsMixin, GroupAdmin, GuardedAdmin):
 class Operations(ReadOnlyAdmin):
     """Lists the audit log of all hosts, newest first."""
 
-    list_display = (time_column("at"), "by", "via", "address", "host_name", "what", "outcome_label", "message")
+    list_display = (time_column("at"), "by", "origin", "what", "outcome_label", "message")
     list_filter = ("via", "outcome")
     search_fields = ("by", "address", "what", "message")
 
@@ -64,9 +64,9 @@ class Operations(ReadOnlyAdmin):
         shared_log.catch_up()
         return super().changelist_view(request, extra_context)
 
-    @display(description="host", ordering="host")
-    def host_name(self, row: Operation) -> str:
-        return node_name(row.host) if row.host else ""
+    @display(description="from", ordering="via")
+    def origin(self, row: Operation) -> str:
+        return ", ".join(filter(None, (row.via, row.address, row.host and node_name(row.host))))
 
     @display(description="outcome", ordering="outcome", label=OUTCOMES)
     def outcome_label(self, row: Operation) -> str:
