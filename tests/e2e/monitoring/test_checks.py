@@ -28,7 +28,7 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 
-MAX_MEMORY_MB = 110  # measured for the worker: 85 at rest, and 98 with Redis after a self-check
+MAX_MEMORY_MB = 125  # measured for the worker on Python 3.14: 115 with Redis after a self-check
 SWITCH_SELF_CHECK = "task = PeriodicTask.objects.get(name='Self-check'); task.enabled = {}; task.save()"
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
