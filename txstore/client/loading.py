@@ -96,8 +96,8 @@ def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError
     info = error.info
     if isinstance(error, KeyReused):
         message = (
-            f"other rows than those from row {committed + 1} on are committed under this key, and nothing was added to "
-            "them. Check what the table has: with a new key, all rows are loaded, even those that it has already"
+            f"an earlier load with this key had other rows from row {committed + 1} on, so this one has stopped there. "
+            "Check what the table has: a new key loads all rows, even those that it has already"
         )
         return StoreError.of(replace(info, message=message, statement=-1, detail={"key": str(key)}))
     line = error.info.detail.get("line")

@@ -239,7 +239,7 @@ def test_a_load_continues_with_batches_of_another_size_but_not_with_other_rows(
     rows = [{"n": n} for n in range(100)]
     client.load(name, rows[:60], batch_rows=30, idempotency_key=key)
     for others in (rows[1:], rows[:20]):
-        with pytest.raises(KeyReused, match="other rows than those from row 1 on are committed under this key"):
+        with pytest.raises(KeyReused, match="an earlier load with this key had other rows from row 1 on"):
             client.load(name, others, batch_rows=batch_rows, idempotency_key=key)
     with pytest.raises(KeyReused):
         client.load(name, rows, batch_rows=0, idempotency_key=key)
