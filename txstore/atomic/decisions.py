@@ -198,8 +198,8 @@ def decided(cluster: Cluster, names: Sequence[str]) -> list[str]:
     ours = [name for name in names if is_branch(name, prefix(cluster)) or is_inherited(name, prefix(cluster))]
     finds = [(library_sql.DECISION_FIND, list(parse(name)[1])) for name in ours]
     batches = itertools.batched(finds, PAGE, strict=False)
-    results = [found for batch in batches for found in cluster.execute_many(batch).results]
-    return [name for name, found in zip(ours, results, strict=True) if found.rows and found.rows[0][0] != ABORT_MARKER]
+    results = [result.rows for batch in batches for result in cluster.execute_many(batch).results]
+    return [name for name, rows in zip(ours, results, strict=True) if rows and rows[0][0] != ABORT_MARKER]
 
 
 def unfinished_in(cluster: Cluster, row: DecisionKey) -> str:

@@ -127,7 +127,7 @@ class Handover:
         if not sources or _status(alias) not in (TransactionStatus.IDLE, TransactionStatus.INTRANS):
             return
         names, marks = self._prepared(alias)
-        awaited = {each for source in sources for each in self._ended(source, names, marks)} if names else set()
+        awaited = {mark for source in sources for mark in self._ended(source, names, marks)} if names else set()
         deadline = time.monotonic() + timeout_s
         pause_s = PAUSE_S
         while awaited:
@@ -157,8 +157,8 @@ class Handover:
             return []
         identity, snapshot = row
         prefix = f"{_database_key(identity)}/"
-        siblings = [each for each in marks if each.startswith(prefix)]
-        return [each for each in siblings if not snapshot or has_ended(int(each.removeprefix(prefix)), snapshot)]
+        siblings = [mark for mark in marks if mark.startswith(prefix)]
+        return [mark for mark in siblings if not snapshot or has_ended(int(mark.removeprefix(prefix)), snapshot)]
 
     def _ask(self, alias: str, sql: str) -> list[str]:
         # deadlocks.py recognizes a session by the label in its latest statement.

@@ -66,7 +66,7 @@ class Operations(ReadOnlyAdmin):
 
     @display(description="from", ordering="via")
     def origin(self, row: Operation) -> str:
-        return ", ".join(filter(None, (row.via, row.address, row.host and node_name(row.host))))
+        return ", ".join(filter(None, (row.via, row.address, node_name(row.host) if row.host else "")))
 
     @display(description="outcome", ordering="outcome", label=OUTCOMES)
     def outcome_label(self, row: Operation) -> str:
