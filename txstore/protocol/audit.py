@@ -38,14 +38,12 @@ class AccessChange(NamedTuple):
     message: str = ""
 
 
-def insert_statement(
-    changes: Sequence[AccessChange], origin: Origin, at: datetime, rng: Random, host: int = 0
-) -> Statement:
+def insert_statement(changes: Sequence[AccessChange], origin: Origin, at: datetime, rng: Random) -> Statement:
     """Returns the statement that logs the changes. Each becomes an `Operation` (txstore/server/models.py).
 
     A long message takes several of them, so that nobody can hide a grant behind many others.
     """
-    common = {"host": host, "at": at, "outcome": TxnOutcome.HAPPENED, **msgspec.structs.asdict(origin)}
+    common = {"at": at, "outcome": TxnOutcome.HAPPENED, **msgspec.structs.asdict(origin)}
     texts = [
         msgspec.json.encode(common | {"what": what[:MAX_TEXT], "message": message[start : start + MAX_TEXT]}).decode()
         for what, message in changes

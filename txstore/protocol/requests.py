@@ -181,12 +181,14 @@ class CopyPart(msgspec.Struct, array_like=True, frozen=True):
 class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Tells the audit log by which way and from which network address a request has come.
 
-    `by` names the sender. For a user of the web server or the SQL server, a node finds that out itself.
+    `by` names the sender. For a user of the web server or the SQL server, a node finds that out itself. `host` is
+    the number of the first node of the sender's host, if it is one of the cluster's.
     """
 
     via: str
     address: str
     by: str = ""
+    host: int = 0
 
 
 class Statement(msgspec.Struct, array_like=True):

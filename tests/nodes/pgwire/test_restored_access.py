@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import getpass
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -55,6 +57,20 @@ def restrict():
 follower.change(restrict)"""
 
 
+# This restores the whole store, and kills itself in the transaction that publishes it, or right after that.
+KILLED_RESTORE = """import os, signal
+from django.core.management import call_command
+from txstore.server.backups.destination import Destination
+def publish_and_die(self, work, publish=Destination.publish, kill=os.kill, how=(os.getpid(), signal.SIGKILL)):
+    publish(self, lambda within: (work(within), {commits} or kill(*how)))
+    kill(*how)
+Destination.publish = publish_and_die
+call_command("restore", "{archive}")"""
+LOGGED = """from monitoring import shared_log; shared_log.sync()
+print(json.dumps(list(Operation.objects.order_by("at").values_list("what", "outcome", "by", "via"))))"""
+OPERATOR = [getpass.getuser(), "command"]
+
+
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
     with serve_sql(tmp_path_factory.mktemp("restored_access"), nodes=1, shards=1, replicas=1) as started:
@@ -80,6 +96,33 @@ def run(server: SqlServer, user: str, script: str, database: str = "txstore") ->
 def answers(server: SqlServer, query: str) -> list[object]:
     with server.connect(dbname="shop") as connection:
         return list(connection.execute(query).fetchone() or ())
+
+
+def audit_log(server: SqlServer) -> list[list[str]]:
+    return json.loads(server.web.manage("shell", "--verbosity", "0", "-c", f"import json; {LOGGED}"))
+
+
+def test_the_grants_of_a_restore_are_logged_with_its_operator(server, client, tmp_path):
+    back_up(client, tmp_path)
+    run(server, "keeper", "DROP TABLE pay CASCADE", "shop")
+    server.web.manage("restore", str(tmp_path), "--database", "shop", "--table", "pay", "--as", "pay")
+    assert [entry for entry in audit_log(server) if "pay " in entry[0]][-2:] == [
+        ["restore --database shop --table pay --as pay", "happened", *OPERATOR],
+        ["change privileges of table pay in shop", "happened", *OPERATOR],
+    ]
+
+
+@pytest.mark.long
+def test_a_killed_whole_restore_is_logged_and_so_is_what_it_has_published(server, client, tmp_path):
+    archive = back_up(client, tmp_path / "archive")
+    asked = ["restore", "asked", *OPERATOR]
+    replaced = ["replace all users, tokens and privileges", "happened", *OPERATOR]
+    with serve_sql(tmp_path / "new", nodes=1, shards=1, replicas=1) as new, new.cluster.client() as new_client:
+        for commits, expected in [(False, [asked]), (True, [asked, asked, replaced])]:
+            with pytest.raises(AssertionError):
+                new.web.manage("shell", "-c", KILLED_RESTORE.format(commits=commits, archive=archive.location))
+            assert bool(new_client.databases("shop")) == commits
+            assert [entry for entry in audit_log(new) if entry in (asked, replaced)] == expected
 
 
 @pytest.mark.parametrize("target", [PAY, long(Target(database="shop"))], ids=["table", "database"])
@@ -166,6 +209,10 @@ def test_the_whole_store_of_an_earlier_time_has_no_access_that_was_taken_away_la
     with serve_sql(tmp_path / "new", nodes=1, shards=1, replicas=1) as new:
         output = new.web.manage("restore", timeline.archive.location, "--time", str(earlier))
         assert "keeper: password, 1 API token\n" in output
+        assert [entry for entry in audit_log(new) if entry[0].startswith(("restore", "replace"))][-2:] == [
+            ["restore", "happened", *OPERATOR],
+            ["replace all users, tokens and privileges", "happened", *OPERATOR],
+        ]
         assert answers(new, KEPT) == [True] * 4
         assert answers(new, REVOKED) == [False] * 10
         roles = """SELECT pg_has_role('clerk', 'staff', 'USAGE'), pg_has_role('clerk', 'sales', 'USAGE'),

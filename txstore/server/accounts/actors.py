@@ -39,10 +39,13 @@ class Actor(NamedTuple):
     token: str | None = None
     stamp: str | None = None
 
+    @property
+    def origin(self) -> Origin:
+        return Origin(self.via, self.address, self.name, this_host())
+
     def log(self, changes: Sequence[audit.AccessChange]) -> Statement:
         """Returns the statement that adds this actor's changes to the audit log, in the transaction that makes them."""
-        origin = Origin(self.via, self.address, self.name)
-        return audit.insert_statement(changes, origin, timezone.now(), SystemRandom(), this_host())
+        return audit.insert_statement(changes, self.origin, timezone.now(), SystemRandom())
 
 
 def _system_user() -> Actor:

@@ -10,7 +10,9 @@ rows but those of the system tables.
 """
 
 from collections.abc import Callable
+from datetime import UTC, datetime
 from functools import partial
+from random import SystemRandom
 
 from msgspec.structs import replace
 from psycopg.sql import Identifier
@@ -18,14 +20,16 @@ from psycopg.sql import Identifier
 from txstore.client import Cluster, Transaction
 from txstore.client.bulk.batches import BATCH_ROWS, batches
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
+from txstore.client.pool import request_origin
 from txstore.errors import StoreError, TooLarge
+from txstore.protocol import audit
 from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.namespaces import BUILT_IN, DEFAULT_DATABASE
-from txstore.protocol.requests import SchemaObject
+from txstore.protocol.requests import Origin, SchemaObject, Statement
 from txstore.protocol.restoring import MOVE_OBJECTS
 from txstore.protocol.roles import STATE_TABLE, system_statement
 from txstore.server.backups import dump, schema
-from txstore.server.backups.archive import BackupError
+from txstore.server.backups.archive import BackupError, time_text
 from txstore.server.backups.databases import Database, by_database
 from txstore.server.backups.destination import Destination, IncompleteRestore, Refused
 from txstore.server.backups.grants import Omission, SavedRoles, present_users
@@ -244,7 +248,7 @@ def _system_rows_writer(
     store: Destination, snapshot: Snapshot, objects: list[SchemaObject], replaced: dict[str, list[StateRow]]
 ) -> Callable[[Transaction], None]:
     """Creates the system tables that are missing. Returns the function that replaces their rows, and sets their
-    sequences. Some get the `replaced` rows, by name.
+    sequences. Some get the `replaced` rows, by name. It also logs that the users are replaced.
 
     The cluster keeps its certificate authority, so it also keeps the certificates that it has recorded, and a revoked
     one stays revoked.
@@ -257,6 +261,8 @@ def _system_rows_writer(
         except Refused as error:
             if error.info.sqlstate != DUPLICATE_TABLE:  # otherwise a server has just created it
                 raise
+    if replaced[STATE_TABLE]:
+        store.run([[audit.CREATE_TABLE]])
     tables = [obj for obj in objects if obj.kind == schema.TABLE]
     layouts = [TableLayout(table.name, store.cluster.query(DESCRIBE, [table.name], TIMEOUT_S)) for table in tables]
 
@@ -270,5 +276,15 @@ def _system_rows_writer(
             for certificate in certificates:
                 txn.execute(SAVE_CREDENTIAL, list(certificate))
         store._replace(txn=txn).set_sequences(snapshot, objects)
+        if replaced[STATE_TABLE]:
+            txn.submit([_audit_entry(snapshot)])
 
     return write
+
+
+def _audit_entry(snapshot: Snapshot) -> Statement:
+    """Returns the statement that logs a whole restore. It must follow the rows of the restored audit log."""
+    source = f"those of cluster {snapshot.cluster_id} as of {time_text(snapshot.ts)}"
+    change = audit.AccessChange("replace all users, tokens and privileges", source)
+    origin = request_origin.get() or Origin(audit.VIA_CLIENT, "")
+    return audit.insert_statement([change], origin, datetime.now(UTC), SystemRandom())

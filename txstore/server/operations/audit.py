@@ -4,8 +4,8 @@ Changing leaders, nodes or shards requires the operators' credential. The web se
 to the worker (`tasks.py`). It can end a transaction itself, on behalf of the transaction's owner.
 
 *Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards. Both need only this
-host's database, from which monitoring/shared_log.py delivers the entry to the store and the other hosts. The
-exception is `record_command`.
+host's database, from which monitoring/shared_log.py delivers the entry to the store and the other hosts. A
+command that uses `record_command` or `begin_command` goes on even without that database.
 """
 
 import getpass
@@ -186,14 +186,31 @@ def _for_owner(id: str) -> Cluster:
 
 
 def record_command(what: str, outcome: TxnOutcome, message: str) -> None:
-    """Logs a command that has ended, and that must work even if this host's database does not, such as a restore.
+    """Logs a command that has ended."""
+    _try_to_save(Operation(by=getpass.getuser(), via=Via.COMMAND, what=what, outcome=outcome, message=message))
 
-    The `message` of a failure must not have its error, which may quote rows that not every reader of the log may see.
+
+def begin_command(what: str) -> Callable[[TxnOutcome, str], None]:
+    """Logs a command that is about to run. Returns the function that adds its outcome and a message.
+
+    The message of a failure must not have its error, which may quote rows that not every reader of the log may see.
     """
+    row = Operation(by=getpass.getuser(), via=Via.COMMAND, what=what)
+    _try_to_save(row)
+
+    def end(outcome: TxnOutcome, message: str) -> None:
+        row.outcome = outcome
+        row.message = message
+        _try_to_save(row)
+
+    return end
+
+
+def _try_to_save(row: Operation) -> None:
     try:
-        Operation.objects.create(by=getpass.getuser(), via=Via.COMMAND, what=what, outcome=outcome, message=message)
+        row.save()
     except DatabaseError as error:
-        logger.warning("`%s` is missing in the audit log: %s", what, error)
+        logger.warning("the audit log lacks `%s`: %s", row, error)
 
 
 def logged[T](what: str, by: str, via: Via, action: Callable[[], T], message: Callable[[T], str]) -> T:

@@ -54,24 +54,25 @@ class Command(BaseCommand):
         command = [sys.executable, "-m", "nodes", *(["offer"] if offer else ["recover", *self._choices(options)])]
         command += [f"--config={data_dir.node_config(node)}" for node in survivors]
         parent = os.getpid()
-        with private_files():
-            environment = os.environ | python_path_variables(os.environ)
-            try:
-                status = subprocess.call(command, env=environment, preexec_fn=lambda: die_with_parent(parent))
-            except KeyboardInterrupt:
-                status = bulk.INTERRUPTED
-        data_dir.forget_shut_out()
         words = ["recover", *map(node_name, survivors)]
         if offer:
             words.append("--offer")
         if options["source"]:
             words.append(f"--from {options['source']}")
         with private_files():
+            record = audit.begin_command(" ".join(words))
+            environment = os.environ | python_path_variables(os.environ)
+            try:
+                status = subprocess.call(command, env=environment, preexec_fn=lambda: die_with_parent(parent))
+            except KeyboardInterrupt:
+                status = bulk.INTERRUPTED
+        data_dir.forget_shut_out()
+        with private_files():
             if status:
                 # The status does not tell a refusal from a failure after the cluster was rebuilt.
-                audit.record_command(" ".join(words), TxnOutcome.UNKNOWN, "was refused or stopped, or has failed")
+                record(TxnOutcome.UNKNOWN, "was refused or stopped, or has failed")
                 sys.exit(status)
-            audit.record_command(" ".join(words), TxnOutcome.HAPPENED, "the survivors can start")
+            record(TxnOutcome.HAPPENED, "the survivors can start")
         self.stdout.write(
             f"Now run `{UP}` on each survivor, restart your applications, and add nodes for the lost ones. Until the"
             " replicas are copied again, there is only one. See docs/how-to/lost-majority.md."

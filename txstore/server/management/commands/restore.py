@@ -14,10 +14,12 @@ from django.utils import timezone
 
 from monitoring import shared_log
 from txstore.client import Cluster
+from txstore.client.pool import request_origin
 from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.server import store
+from txstore.server.accounts import actors
 from txstore.server.backups import logins
 from txstore.server.backups.archive import SECOND, BackupError, Inventory, Span, time_text
 from txstore.server.backups.destination import IncompleteRestore
@@ -78,13 +80,14 @@ class Command(BaseCommand):
         else:
             action = "restore"
         failed = f"The {action} has failed"
+        end_entry = None
+        if action == "restore" and not options["for_recovery"]:
+            end_entry = audit.begin_command(_command_line(target, new_name, options["revive_access"]))
+            shared_log.catch_up()
 
         def record(outcome: TxnOutcome, message: str) -> None:
-            if action == "restore" and not options["for_recovery"]:
-                names = {"--database": target.database, "--table": target.table, "--as": new_name}
-                words = ["restore", *(f"{option} {name}" for option, name in names.items() if name)]
-                words += ["--revive-access"] if options["revive_access"] else []
-                audit.record_command(" ".join(words), outcome, message)
+            if end_entry:
+                end_entry(outcome, message)
                 shared_log.catch_up()
 
         try:
@@ -92,7 +95,7 @@ class Command(BaseCommand):
             if options["list"]:
                 self._list(finder, target, options["since"], options["limit"])
                 return
-            with bulk.jobs_with_progress(jobs) as runner:
+            with bulk.jobs_with_progress(jobs) as runner, request_origin.set(actors.current().origin):
                 summary = _restore(finder, runner, target.table, new_name, drill, options)
         except IncompleteRestore as error:
             record(TxnOutcome.UNKNOWN, "has failed while it was publishing")
@@ -124,6 +127,13 @@ class Command(BaseCommand):
                 self.stdout.write(_nothing_listed(inventory, span, target.table))
             for commit in commits:
                 self.stdout.write(f"{time_text(commit.ts)}  {commit.id or commit.ts}  {commit.changes}")
+
+
+def _command_line(target: Target, new_name: str, revives_access: bool) -> str:
+    """Describes a restore for the audit log."""
+    names = {"--database": target.database, "--table": target.table, "--as": new_name}
+    words = ["restore", *(f"{option} {name}" for option, name in names.items() if name)]
+    return " ".join([*words, "--revive-access"] if revives_access else words)
 
 
 def _nothing_listed(inventory: Inventory, span: Span, table: str) -> str:
