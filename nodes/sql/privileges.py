@@ -30,7 +30,6 @@ from txstore.protocol.roles import (
     ORPHAN,
     PUBLIC,
     READ_ALL,
-    READER,
     WRITE_ALL,
     WRITER,
     Acl,
@@ -174,22 +173,23 @@ class Roles:
         """Returns the `Revocation.users` that include everybody. The user 0 stands for the cluster's own programs."""
         return (0, ALL_APPLICATIONS, *[role - FIRST_USER for role in self.by_id if FIRST_USER < role < FIRST_GROUP])
 
-    def users_losing(self, old: Privileges, new: Privileges) -> set[int]:
-        """Returns the ids in Django of the users who may lose a privilege if `old` becomes `new`, for a `Revocation`.
-        It includes ALL_APPLICATIONS if the role of an application may lose one.
-        """
-        grantees = {grantee for grantee, _, _ in rights_in(old) - rights_in(new)}
-        if old.owner != new.owner:
-            grantees.add(old.owner)
-        users = set()
-        for role in self.by_id if grantees else ():
-            if self.is_member(role, new.owner) or grantees.isdisjoint([PUBLIC, *self.of(role)]):
-                continue
-            if role in (READER, WRITER):
-                users.add(ALL_APPLICATIONS)
-            elif FIRST_USER < role < FIRST_GROUP:
-                users.add(role - FIRST_USER)
-        return users
+    def users_of(self, is_included: Callable[[frozenset[int]], bool], database: TableDef) -> tuple[int, ...]:
+        """Returns the `Revocation.users` for whose roles `is_included` holds. It leaves out the superusers."""
+        users = {role: role - FIRST_USER for role in self.by_id if FIRST_USER < role < FIRST_GROUP}
+        users[WRITER] = ALL_APPLICATIONS
+        return tuple(
+            [
+                id
+                for role, id in users.items()
+                if ADMIN not in self.of(role) and is_included(self.within(role, database))
+            ]
+        )
+
+
+def takes_away(old: TableDef, new: TableDef) -> bool:
+    """Returns whether some role has a privilege on the `old` entry that it lacks on the `new` one."""
+    has_new_owner = old.privileges.owner != new.privileges.owner
+    return has_new_owner or not rights_in(with_default_acl(old)) <= rights_in(with_default_acl(new))
 
 
 def with_default_acl(entry: TableDef) -> Privileges:

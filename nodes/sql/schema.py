@@ -690,10 +690,10 @@ ALL_APPLICATIONS = -1
 
 
 class Revocation(msgspec.Struct, array_like=True, frozen=True):
-    """Marks a schema change that takes privileges away, from these `users`.
+    """Marks a schema change that takes privileges away, and that these `users` must not hold off.
 
-    If one of their transactions has locked one of the `entries`, the change does not wait long, but aborts it. These
-    are ids as in `Lock.table`.
+    If one of their transactions has a lock that it needs on one of the `entries`, the change does not wait long, but
+    aborts it. These are ids as in `Lock.table`.
     """
 
     entries: tuple[int, ...]

@@ -54,7 +54,15 @@ from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
 from nodes.sql.ddl.passes import TablePass
-from nodes.sql.ddl.planner import DdlPlan, DdlRequest, PlannedChange, plan_change, plan_clean_up, plan_truncation
+from nodes.sql.ddl.planner import (
+    DdlPlan,
+    DdlRequest,
+    PlannedChange,
+    plan_change,
+    plan_clean_up,
+    plan_drop_owned,
+    plan_truncation,
+)
 from nodes.sql.ddl.system import is_system_change, plan_system_change
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import TableDelta
@@ -125,6 +133,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return _plan_database(database, self.request)
         plan = self._plan_objects(database)
         _check_access(database.entries, self.request, plan)
+        if owners := grants.dropping_owners(database, self.request.statements):
+            return plan_drop_owned(self.request, database.entries, plan, owners)
         return plan
 
     def _plan_objects(self, database: EmbeddedDatabase) -> DdlPlan:

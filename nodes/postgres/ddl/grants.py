@@ -201,14 +201,24 @@ def _after_owned(database: EmbeddedDatabase, lexemes: list[str], old: Privileges
     """Returns a database's privileges after a DROP OWNED or a REASSIGN OWNED, which PostgreSQL has allowed. PostgreSQL
     cannot apply that itself, because the store's databases are only entries of the catalog.
     """
-    # The roles follow OWNED BY, with commas or TO between them.
-    roles = [database.roles.named(name(word), database.context) for word in lexemes[3::2]]
+    roles = _roles_after_owned(database, lexemes)
     if lexemes[0] == "reassign":
         return with_owner(old, roles[-1]) if old.owner in roles[:-1] else old
     gone = set(roles) - {old.owner}
     return replace(
         old, acl=old.acl and tuple([grant for grant in old.acl if gone.isdisjoint((grant.grantee, grant.grantor))])
     )
+
+
+def _roles_after_owned(database: EmbeddedDatabase, lexemes: list[str]) -> list[int]:
+    """Returns the roles that follow OWNED BY, with commas or TO between them."""
+    return [database.roles.named(name(word), database.context) for word in lexemes[3::2]]
+
+
+def dropping_owners(database: EmbeddedDatabase, statements: Sequence[str]) -> set[int]:
+    """Returns the roles that a DROP OWNED among the statements names."""
+    drops = [lexemes for lexemes in map(_lexemes, statements) if lexemes[:2] == ["drop", "owned"]]
+    return {role for lexemes in drops for role in _roles_after_owned(database, lexemes)}
 
 
 def is_on_database(sql: str) -> bool:

@@ -14,7 +14,7 @@ reader or writer, and their plans go on working (`TableDef.fits`). Each statemen
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 
 import msgspec
@@ -24,13 +24,13 @@ from msgspec.structs import replace
 from nodes.sql import keys, routines
 from nodes.sql.binding import placeholders
 from nodes.sql.catalog import Catalog, closure
-from nodes.sql.databases import database_def
+from nodes.sql.databases import database_def, find_database
 from nodes.sql.ddl.diff import NEVER_COMPUTED_WITH, DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.plan import IndexedTable
-from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, with_default_acl
+from nodes.sql.privileges import PUBLIC_DROPPED, PUBLIC_SCHEMA, ROLES_ENTRY, Roles, public_schema, takes_away
 from nodes.sql.schema import (
     CATALOG_TABLE,
     NO_LAYER,
@@ -133,7 +133,7 @@ def planned_change(
     versions = [(entry.id, entry.version) for entry in existing]
     fragment = Fragment(0, "", [], versions, locks, writes=True, ddl=change, spills_ddl=True)
     fragment.point = _is_quick(change, existing)
-    fragment.revocation = _revocation(catalog, put) if is_of_privileges else None
+    fragment.revocation = None if dropped else _revocation(catalog, put, locks)
     return PlannedChange(catalog.version, last_used, fragment)
 
 
@@ -143,23 +143,40 @@ def _may_be_large(catalog: Catalog, entry: TableDef) -> bool:
     return entry.kind == EntryKind.ROLE or len(msgspec.msgpack.encode(old)) > MAX_DEFINITION_BYTES
 
 
-def _revocation(catalog: Catalog, put: Sequence[TableDef]) -> Revocation | None:
-    """Returns who loses privileges on which entries by this change, or None if nobody does."""
-    ids: list[int] = []
-    users: set[int] = set()
-    for entry in put:
-        old = with_default_acl(catalog.by_id[entry.id])
-        if losing := Roles(catalog.table(ROLES_ENTRY)).users_losing(old, with_default_acl(entry)):
-            ids.append(definition_id(entry.id))
-            users |= losing
-    return Revocation(tuple(ids), tuple(sorted(users))) if ids else None
+def _revocation(catalog: Catalog, put: Sequence[TableDef], locks: list[Lock]) -> Revocation | None:
+    """Returns None unless the change only concerns privileges, and takes one away. Then only the owners of its entries
+    and the superusers may keep it waiting.
+    """
+    pairs = [(old, entry) for entry in put if (old := _predecessor(catalog, entry)) is not None]
+    if len(pairs) < len(put) or not _differ_only_in_privileges(pairs):
+        return None
+    owners = {new.privileges.owner for old, new in pairs if takes_away(old, new)}
+    return _preempting(catalog, locks, lambda roles: not owners <= roles) if owners else None
+
+
+def _predecessor(catalog: Catalog, entry: TableDef) -> TableDef | None:
+    """Returns the entry that this one replaces. That may be a built-in one, which the catalog does not store yet."""
+    if entry.name == catalog.namespace + PUBLIC_SCHEMA:
+        return public_schema(catalog.table, catalog.namespace)
+    if entry.kind == EntryKind.DATABASE:
+        return find_database(catalog.table, entry.short_name)
+    return catalog.by_id.get(entry.id)
+
+
+def _preempting(catalog: Catalog, locks: list[Lock], is_aborted: Callable[[frozenset[int]], bool]) -> Revocation:
+    """Returns what aborts the holders of these locks, if `is_aborted` holds for the roles of their user."""
+    users = Roles(catalog.table(ROLES_ENTRY)).users_of(is_aborted, catalog.database)
+    return Revocation(tuple(sorted({lock.table for lock in locks})), users)
 
 
 def _changes_only_privileges(catalog: Catalog, put: Sequence[TableDef]) -> bool:
     """Returns whether some of these entries get other privileges, and nothing else about any of them changes."""
     if not all(entry.id in catalog.by_id for entry in put):
         return False
-    pairs = [(catalog.by_id[entry.id], entry) for entry in put]
+    return _differ_only_in_privileges([(catalog.by_id[entry.id], entry) for entry in put])
+
+
+def _differ_only_in_privileges(pairs: list[tuple[TableDef, TableDef]]) -> bool:
     definition = attrgetter("name", "script", "depends_on", "detail")
     is_same = all(definition(old) == definition(new) for old, new in pairs)
     return is_same and any(old.privileges != new.privileges for old, new in pairs)
@@ -346,9 +363,9 @@ class VacatedDatabase(msgspec.Struct, array_like=True, frozen=True):
 class DdlPlan(msgspec.Struct, array_like=True):
     """Says what the gateway must do next for a `DdlRequest`.
 
-    If it `needs_staging`, `planned` only creates the staged entries, and the request is planned again afterwards.
-    Otherwise the `passes` come first, and `planned` completes the change. `changed` has the names of all entries
-    concerned.
+    If it `needs_staging`, `planned` is only a first stage, such as the creation of the staged entries, and the request
+    is planned again afterwards. Otherwise the `passes` come first, and `planned` completes the change. `changed` has
+    the names of all entries concerned.
 
     If there are `unread_sequences`, the request can only be planned with their last values. Those of the
     `narrowed_sequences`, which get new limits, must stay as they are until the commit.
@@ -424,6 +441,27 @@ def plan_change(
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
     return DdlPlan(planned, changed, passes=passes, narrowed_sequences=narrowed_sequences)
+
+
+def plan_drop_owned(request: DdlRequest, entries: Catalog, whole: DdlPlan, owners: set[int]) -> DdlPlan:
+    """Returns the next stage of a DROP OWNED BY the roles `owners`, whose `whole` effect is planned.
+
+    Its revocations are a change of their own, so that they wait for no user of their objects. The drops follow, and
+    abort the transactions of these roles that keep them waiting.
+    """
+    fragment = whole.planned.fragment
+    change = whole.planned.change
+    if fragment is None or change.is_of_privileges:
+        return whole
+    revoked = [
+        replace(old, privileges=entry.privileges)
+        for entry in change.put
+        if (old := entries.by_id.get(entry.id)) is not None and old.privileges != entry.privileges
+    ]
+    if revoked:
+        return DdlPlan(planned_change(request, entries, revoked, []), whole.changed, needs_staging=True)
+    fragment.revocation = _preempting(entries, fragment.locks, lambda roles: not owners.isdisjoint(roles))
+    return whole
 
 
 def plan_truncation(request: DdlRequest, entries: Catalog, tables: list[TableDef]) -> DdlPlan:

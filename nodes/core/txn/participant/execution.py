@@ -29,7 +29,7 @@ from functools import partial
 from nodes.core import limits
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
-from nodes.core.locks import LockTable, Mode, Resource
+from nodes.core.locks import MODES, LockTable, Mode, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, UnprepareTxn, encode
@@ -297,14 +297,16 @@ class Participant:
                 self._preempt_for(self.active[txn])
 
     def _preempt_for(self, waiter: ActiveTxn) -> None:
-        """If `waiter` revokes privileges, aborts the transactions of their losers that have held it off for too long,
-        however old they are.
+        """If `waiter` revokes privileges, aborts the transactions of `Revocation.users` that have held it off for too
+        long, however old they are.
         """
         revocation = waiter.fragments[0].revocation if waiter.fragments else None
         if revocation is None or self.host.now - waiter.waits_since < PREEMPT_TICKS:
             return
-        resources = [(id, b"") for id in revocation.entries]
-        holders = {txn: resource for resource in resources for txn in self.locks.conflicting([(resource, Mode.X)])}
+        entries = set(revocation.entries)
+        locks = [lock for lock in waiter.fragments[0].locks if lock.table in entries]
+        wanted = [((lock.table, lock.key), MODES[lock.mode]) for lock in locks]
+        holders = {txn: resource for resource, mode in wanted for txn in self.locks.conflicting([(resource, mode)])}
         for txn, resource in holders.items():
             holder = self.active.get(txn)
             owner = ids.owner_of(txn)
