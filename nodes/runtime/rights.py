@@ -196,7 +196,9 @@ def _library_statement(statement: Statement, application: Certificate) -> Statem
     if sql in _STATEMENTS:
         _require(application, *_STATEMENTS[sql])
     elif sql in _LOCK_STATEMENTS and len(params) == _LOCK_STATEMENTS[sql][0]:
-        _require(application, _lock_right(params[0]))
+        right = _lock_right(params[0])
+        # The advisory locks of `txstore.backend` fence a decision.
+        _require(application, right, ATOMIC if (sql, right) == (library_sql.LOCK_FENCE, LOCKS) else right)
         checked.appends_timestamp = sql != library_sql.LOCK_RELEASE
         # The application cannot name another owner, such as user 0, which may act on any lease.
         if owner_index := _LOCK_STATEMENTS[sql][1]:

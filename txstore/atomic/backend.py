@@ -3,6 +3,9 @@
 That database is the store itself, reached through its SQL server, so it needs no PREPARE. The *decision* to commit the
 other databases (decisions.py) is inserted into its transaction, and takes effect when that commits. An SQL session may
 not write decisions. So this program's Python client attaches to the session's open transaction, and inserts it there.
+
+A session that only holds advisory locks has no such transaction. Then their leases fence the decision, and the session
+keeps the locks until the other databases have committed.
 """
 
 from __future__ import annotations
@@ -34,11 +37,12 @@ class BackendBranch:
         check_no_transaction(alias, "distributed_atomic")
         self._alias = alias
         self._id = ""  # the id of the store's transaction, once it is known to have written or locked something
+        self._leases: tuple[str, ...] = ()  # those of the session's advisory locks, if there is no such id
         self._atomic = ExitStack()  # holds Django's atomic block, so closing it commits
 
     @property
     def participates(self) -> bool:
-        return bool(self._id)
+        return bool(self._id or self._leases)
 
     @contextmanager
     def running(self, scope: TxnScope, other: str) -> Iterator[None]:
@@ -59,6 +63,9 @@ class BackendBranch:
         with connection.cursor() as cursor:
             cursor.execute("SHOW txstore.transaction")
             (self._id,) = cursor.fetchone()
+            if not self._id:
+                cursor.execute("SHOW txstore.leases")
+                self._leases = tuple(cursor.fetchone()[0].split())
 
     def check_single_transaction(self, scope: TxnScope) -> None:
         """Raises RuntimeError if the block has also used `current_transaction()`."""
@@ -69,10 +76,10 @@ class BackendBranch:
     def commit(self, branches: Sequence[Branch]) -> DecisionRef:
         """Commits the store's transaction together with the decision for `branches`.
 
-        If the block has written and locked nothing in the store, the decision is inserted on its own.
+        If the block has written and locked no row in the store, the decision is inserted on its own.
         """
         if not self._id:
-            return group_commit.decide(branches)
+            return group_commit.decide(branches, self._leases) if branches else DecisionRef("")
         if branches:
             txn = library_cluster().on_behalf_of(owner_of(self._id)).attach(self._id)
             txn.submit([Statement(*decisions.insert(branches), is_internal=True)])

@@ -73,7 +73,7 @@ class StoreBranch(Protocol):
 
     @property
     def participates(self) -> bool:
-        """Returns whether the store has work of its own to commit, besides the decision."""
+        """Returns whether the store has work or locks of its own, on which the decision depends."""
 
     @property
     def key(self) -> str:

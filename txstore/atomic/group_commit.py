@@ -42,14 +42,19 @@ class _PendingDecision(NamedTuple):
 _queue = SimpleQueue[_PendingDecision]()
 
 
-def decide(branches: Sequence[Branch]) -> DecisionRef:
+def decide(branches: Sequence[Branch], leases: tuple[str, ...] = ()) -> DecisionRef:
     """Has the writing thread insert the decision for these branches, and waits until that is committed.
+
+    A decision with `leases` commits only while these are held, or raises LockLost. So it joins no group.
 
     Raises Conflict if the decision comes too late, because it has expired or recovery has aborted a branch. Any other
     StoreError says in its `outcome` whether the decision was inserted.
     """
     pending = _PendingDecision(branches, time.monotonic() + TIMEOUT_S, SimpleQueue())
-    _queue.put(pending)
+    if leases:
+        _write([pending], leases)
+    else:
+        _queue.put(pending)
     result = pending.result.get()
     if isinstance(result, StoreError):
         raise result
@@ -65,12 +70,12 @@ def write_forever() -> None:
         _write(group)
 
 
-def _write(group: Sequence[_PendingDecision]) -> None:
+def _write(group: Sequence[_PendingDecision], leases: tuple[str, ...] = ()) -> None:
     """Inserts the group's decisions in one transaction, and gives each its result or its own copy of the error."""
     timeout = max(MIN_TIMEOUT_S, group[0].deadline - time.monotonic())
     try:
         insert = decisions.insert([branch for pending in group for branch in pending.branches])
-        txn_id = library_cluster().execute_many([insert], timeout=timeout).id
+        txn_id = library_cluster().execute_many([insert], timeout=timeout, fence=leases).id
     except ConstraintViolation:
         # A row has expired, or recovery has put an abort record in its place.
         for pending in group:  # one late decision must not fail the others

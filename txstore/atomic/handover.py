@@ -5,6 +5,7 @@ last. But whoever releases a lock is already prepared everywhere. So before a bl
 after a statement in another, the *source*, it waits for each branch there whose transaction has ended in the source.
 
 - If the source is the store, these are the branches that have a decision.
+- If it is a named lock, these are all branches, because a decision may arrive after the end of a lease.
 - Otherwise *marks* tell them. A mark is an advisory lock that a prepared branch holds for each of its siblings. Its key
   names the sibling's database and transaction id, so the source's snapshot shows whether the sibling has ended.
 
@@ -12,40 +13,44 @@ The block polls, because a lock wait would occupy a pooler's session. The branch
 lock and no further session (`commands.prepare`), so the wait cannot be part of a deadlock. Where the source cannot say
 what has ended, the block also waits for undecided branches, and recovery ends those that are late.
 
-*Left out*: statements that bypass Django's execute wrappers, as `callproc` and `copy` do.
+Django's execute wrappers show the text of most statements. The others, such as those of `callproc`, `copy` and a
+server-side cursor's fetches, show only when psycopg takes the connection's mutex.
 """
 
 from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 from zlib import crc32
 
 from django.db import OperationalError, connections
-from psycopg import ServerCursor
 from psycopg.errors import LockNotAvailable
 from psycopg.pq import TransactionStatus
 
 from txstore.atomic import commands, decisions
 from txstore.atomic.databases import IDENTITY, is_backend, name_of
+from txstore.client.blocking import acquired_locks
 from txstore.conf import library_cluster
 from txstore.transactions import TxnScope
 
 STORE = ""  # stands for the store among the aliases of sources
+NAMED_LOCKS = " "  # and this stands for its named locks
 XID_RANGE = 1 << 32  # a mark has room only for the lower half of a transaction id
 TIMEOUT_S = 10.0
 # The pause between two polls begins at PAUSE_S, and doubles up to MAX_PAUSE_S.
 PAUSE_S = 0.0005
 MAX_PAUSE_S = 0.05
-# This returns a row if there are prepared branches: their names, and the marks, each as `DATABASE/XID`.
-PREPARED = f"""SELECT string_agg(gid, ' '), (
-        SELECT string_agg(classid || '/' || objid, ' ') FROM pg_lock_status()
-        WHERE pid IS NULL AND locktype = 'advisory' AND objsubid = 2 AND database = dbid)
-    FROM pg_prepared_xact() JOIN pg_database ON oid = dbid
-    WHERE datname = current_database() AND gid ^@ '{decisions.GID_PREFIX}' AND NOT pg_is_in_recovery() GROUP BY dbid"""
+_THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
+# This returns the names of the prepared branches. It runs at each change of the database, so it is quick to plan.
+NAMES = f"""SELECT string_agg(gid, ' ') FROM pg_prepared_xact()
+    WHERE dbid = {_THIS_DATABASE} AND gid ^@ '{decisions.GID_PREFIX}' AND NOT pg_is_in_recovery()"""
+# This returns their marks, each as `DATABASE/XID`.
+MARKS = f"""SELECT string_agg(concat(classid, '/', objid), ' ') FROM pg_lock_status()
+    WHERE pid IS NULL AND locktype = 'advisory' AND objsubid = 2 AND database = {_THIS_DATABASE}"""
 # This returns a row if the transaction holds a lock: the database, and a snapshot unless that may predate the lock.
 SOURCE = f"""SELECT {IDENTITY},
         CASE current_setting('transaction_isolation') WHEN 'read committed' THEN pg_current_snapshot()::text END
@@ -75,6 +80,22 @@ def has_ended(xid: int, snapshot: str) -> bool:
     return is_older and all(int(other) % XID_RANGE != xid for other in running.split(",") if other)
 
 
+class _ObservedMutex:
+    """Stands in for the mutex of a psycopg connection, and calls `before` whenever a command is about to take it."""
+
+    def __init__(self, mutex: Any, before: Callable[[], None]) -> None:
+        self._mutex = mutex
+        self._before = before
+        self.locked = mutex.locked
+
+    def __enter__(self) -> None:
+        self._before()
+        self._mutex.acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._mutex.release()
+
+
 class Handover:
     """Follows one block's statements, and delays those that could miss a write of a lock's former holder.
 
@@ -85,85 +106,126 @@ class Handover:
         self._scope = scope
         self._label = label
         self._sources = {alias: set[str]() for alias in aliases}  # what was used since the last wait in each database
-        self._fetching = set[str]()  # these have a server-side cursor, which may lock rows at any time
-        self._queried = set[str]()  # these have run a statement that takes a snapshot
+        self._connections: dict[str, Any] = {}  # Django's connection of each source
+        self._followed = set[str]()  # the commands that these sources now run are known already
+        self._queried = set[str]()  # these are known to have run a statement that takes a snapshot
         self._store_calls = ("", 0)
+        self._named_locks: tuple[object, ...] = ()
 
     @contextmanager
     def watching(self, aliases: Sequence[str]) -> Iterator[None]:
         """Follows the statements that this thread sends to these databases, which may include the store."""
-        with ExitStack() as wrappers:
+        with ExitStack() as hooks:
             for alias in aliases:
-                wrappers.enter_context(connections[alias].execute_wrapper(self._execute))
+                source = STORE if is_backend(alias) else alias
+                self._connections[source] = connections[alias]
+                hooks.enter_context(connections[alias].execute_wrapper(partial(self._execute, source)))
+                driver = connections[alias].connection
+                hooks.callback(setattr, driver, "lock", driver.lock)
+                driver.lock = _ObservedMutex(driver.lock, partial(self._on_command, source))
             yield
 
-    def _execute(self, execute: Any, sql: Any, params: Any, many: bool, context: dict[str, Any]) -> Any:
-        connection = context["connection"]
-        source = STORE if is_backend(connection.alias) else connection.alias
+    def _execute(self, source: str, execute: Any, sql: Any, *arguments: Any) -> Any:
         command = _WITHOUT_SNAPSHOT.fullmatch(str(sql))
-        if source != STORE and not (command and commands.is_used(connection)):
+        if source != STORE and not (command and commands.is_used(self._connections[source])):
             self.wait(source, TIMEOUT_S)
         if not command:
             self._queried.add(source)
         if not command or command[1] or ";" in command[0]:
             self._add_source(source)
-        if isinstance(context["cursor"].cursor, ServerCursor):
-            self._fetching.add(source)
-        return execute(sql, params, many, context)
+        with self._following(source):
+            return execute(sql, *arguments)
+
+    def _on_command(self, source: str) -> None:
+        """Runs before psycopg uses the connection. A command whose text is unknown may both read and lock."""
+        if source in self._followed:
+            return
+        if source != STORE:
+            self.wait(source, TIMEOUT_S)
+        self._add_source(source)
+
+    @contextmanager
+    def _following(self, source: str) -> Iterator[None]:
+        self._followed.add(source)
+        try:
+            yield
+        finally:
+            self._followed.discard(source)
 
     def _add_source(self, source: str) -> None:
-        for sources in self._sources.values():
-            sources.add(source)
+        for alias, sources in self._sources.items():
+            if alias != source:
+                sources.add(source)
+
+    def _add_client_sources(self) -> None:
+        """Notes what the block has done through the store's Python client since the last call."""
+        if self._scope.has_begun and (calls := (self._scope.txn.id, self._scope.txn.call_count)) != self._store_calls:
+            self._store_calls = calls
+            self._add_source(STORE)
+        if (locks := acquired_locks.get()) is not self._named_locks:
+            self._named_locks = locks
+            if any(lock.is_held for lock in locks):
+                self._add_source(NAMED_LOCKS)
 
     def wait(self, alias: str, timeout_s: float) -> None:
         """Waits until this database shows what was written under the block's locks. Raises OperationalError if late.
 
         Before the first statement there, it runs outside the transaction, whose snapshot thus follows the wait.
         """
-        if self._scope.has_begun and (calls := (self._scope.txn.id, self._scope.txn.call_count)) != self._store_calls:
-            self._store_calls = calls
-            self._add_source(STORE)
-        sources = (self._sources[alias] | self._fetching) - {alias}
-        if not sources or _status(alias) not in (TransactionStatus.IDLE, TransactionStatus.INTRANS):
+        self._add_client_sources()
+        sources = self._sources[alias]
+        if not sources or self._status(alias) not in (TransactionStatus.IDLE, TransactionStatus.INTRANS):
             return
-        names, marks = self._prepared(alias)
-        awaited = {mark for source in sources for mark in self._ended(source, names, marks)} if names else set()
+        awaited: dict[str, set[str]] = {NAMES: set(), MARKS: set()}  # by the query that lists them
+        if names := self._list(alias, NAMES):
+            for source in sources:
+                query, ended = self._ended(source, alias, names)
+                awaited[query].update(ended)
         deadline = time.monotonic() + timeout_s
         pause_s = PAUSE_S
-        while awaited:
-            if time.monotonic() > deadline:
-                message = (
-                    f"a distributed transaction that may have held this one's locks is prepared in {name_of(alias)} and"
-                    " not settled (see `manage.py settle_prepared`); the statement was not executed"
-                )
-                raise OperationalError(message) from LockNotAvailable(message)
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_PAUSE_S)
-            awaited &= set().union(*self._prepared(alias))
-        self._sources[alias].clear()
+        for query, remaining in awaited.items():
+            while remaining:
+                if time.monotonic() > deadline:
+                    message = (
+                        "a distributed transaction that may have held this one's locks is prepared in"
+                        f" {name_of(alias)} and not settled (see `manage.py settle_prepared`); the statement was not"
+                        " executed"
+                    )
+                    raise OperationalError(message) from LockNotAvailable(message)
+                time.sleep(pause_s)
+                pause_s = min(2 * pause_s, MAX_PAUSE_S)
+                remaining.intersection_update(self._list(alias, query))
+        # A statement that is still running, such as a stream, may take further locks.
+        self._sources[alias] = {source for source in sources if self._status(source) == TransactionStatus.ACTIVE}
 
-    def _prepared(self, alias: str) -> tuple[list[str], list[str]]:
-        """Returns the names of the branches that are prepared in this database, and their marks."""
-        names, marks = self._ask(alias, PREPARED) or ("", "")
-        return names.split(), marks.split()
+    def _ended(self, source: str, alias: str, names: list[str]) -> tuple[str, list[str]]:
+        """Finds those of the branches `names` in `alias` that may have passed a lock in `source` to this block.
 
-    def _ended(self, source: str, names: list[str], marks: list[str]) -> list[str]:
-        """Returns the names or marks of the transactions that may have passed a lock in `source` to this block."""
+        Returns NAMES and their names, or MARKS and their marks.
+        """
         if source == STORE:
-            return decisions.decided(library_cluster(), names)
-        if source not in self._queried or _status(source) != TransactionStatus.INTRANS:
-            return names  # a query would fail there, or take the transaction's snapshot too early
+            return NAMES, decisions.decided(library_cluster(), names)
+        if source not in self._queried or self._status(source) != TransactionStatus.INTRANS:
+            return NAMES, names  # a query would fail there, or take the transaction's snapshot too early
         if not (row := self._ask(source, SOURCE)):
-            return []
+            return NAMES, []
         identity, snapshot = row
         prefix = f"{_database_key(identity)}/"
-        siblings = [mark for mark in marks if mark.startswith(prefix)]
-        return [mark for mark in siblings if not snapshot or has_ended(int(mark.removeprefix(prefix)), snapshot)]
+        siblings = [mark for mark in self._list(alias, MARKS) if mark.startswith(prefix)]
+        return MARKS, [mark for mark in siblings if not snapshot or has_ended(int(mark.removeprefix(prefix)), snapshot)]
+
+    def _list(self, alias: str, query: str) -> list[str]:
+        """Returns the items that the query NAMES or MARKS finds in this database."""
+        return " ".join(self._ask(alias, query)).split()
 
     def _ask(self, alias: str, sql: str) -> list[str]:
-        # deadlocks.py recognizes a session by the label in its latest statement.
-        return commands.ask(connections[alias], f"/*txstore:{self._label}*/ {sql}")
+        with self._following(alias):
+            # deadlocks.py recognizes a session by the label in its latest statement.
+            return commands.ask(self._connections[alias], f"/*txstore:{self._label}*/ {sql}")
 
-
-def _status(alias: str) -> TransactionStatus:
-    return TransactionStatus(connections[alias].connection.info.transaction_status)
+    def _status(self, source: str) -> TransactionStatus:
+        """Returns the state of the source's connection. It is ACTIVE all through an `executemany`."""
+        if source not in self._connections:
+            return TransactionStatus.UNKNOWN
+        driver = self._connections[source].connection
+        return TransactionStatus.ACTIVE if driver.lock.locked() else TransactionStatus(driver.info.transaction_status)

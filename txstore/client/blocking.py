@@ -7,6 +7,7 @@ list it here. `Transaction` and `Lock` wrap their async twins in the same way.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator
+from contextvars import ContextVar
 from functools import wraps
 from pathlib import Path
 from types import TracebackType
@@ -27,6 +28,10 @@ from txstore.protocol.requests import PAGE_ROWS, OpenTxnInfo, Reply, Value
 T = TypeVar("T")
 
 
+acquired_locks: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.acquired_locks", default=())
+"""Holds the named locks that this thread or task may still have, for `distributed_atomic` (atomic/handover.py)."""
+
+
 class Lock:
     """A named lock, which `Cluster.lock` and `Cluster.campaign` return.
 
@@ -43,10 +48,14 @@ class Lock:
 
     def __enter__(self) -> Lock:
         run(self._inner.__aenter__())
+        self._note_acquired()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         run(self._inner.__aexit__(kind, error, at))
+
+    def _note_acquired(self) -> None:
+        acquired_locks.set((*(lock for lock in acquired_locks.get() if lock.is_held and lock is not self), self))
 
     @property
     def is_held(self) -> bool:
@@ -80,7 +89,10 @@ class Lock:
         The call waits for up to `timeout` seconds, or not at all unless it is `blocking`. Without arguments, it waits
         as `Cluster.lock` was told to. Raises `BadRequest` if this object already holds the lock.
         """
-        return run(self._inner.acquire(blocking, timeout))
+        is_acquired = run(self._inner.acquire(blocking, timeout))
+        if is_acquired:
+            self._note_acquired()
+        return is_acquired
 
     def release(self) -> None:
         """Releases the lock. Does nothing if it was not acquired, or is already released.

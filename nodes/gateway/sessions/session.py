@@ -534,6 +534,8 @@ class SqlSession:
         if name == "txstore.transaction":
             block = self.transactions.block
             return "" if block is None or block.txn is None else block.txn.id
+        if name == "txstore.leases":
+            return " ".join(self.transactions.locks.leases)
         if name == "txstore.snapshot":
             return str(await self.runner.snapshot())
         if name == "txstore.shards":

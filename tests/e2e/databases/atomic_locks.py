@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import patch
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import Mock, patch
 
+import psycopg
 from django.db import connections
 
 from tests.e2e.databases.atomic_cases import BOTH
@@ -112,6 +116,135 @@ def the_wait_leaves_the_transaction_as_it_was() -> None:
     assert balance("right", 304) == 0
 
 
+@contextmanager
+def half_committed(account: int) -> Iterator[int]:
+    """Increments the account in both databases, and yields its new balance in `right`.
+
+    That branch stays prepared until somebody pauses to wait for it.
+    """
+    from txstore.atomic import commands, distributed_atomic, handover
+
+    finish = commands.finish
+    prepared: list[str] = []
+
+    def only_left(connection: Any, command: str, name: str) -> bool:
+        if connection.alias == "left":
+            return finish(connection, command, name)
+        prepared.append(name)
+        return False
+
+    def commit_right(_: float = 0.0) -> None:
+        with psycopg.connect(**connections["right"].get_connection_params(), autocommit=True) as other:
+            for (name,) in other.execute("SELECT gid FROM pg_prepared_xacts WHERE gid = %s", prepared).fetchall():
+                other.execute(f"COMMIT PREPARED '{name}'")
+
+    with patch.object(commands, "finish", only_left), distributed_atomic(using=BOTH):
+        for alias in BOTH:
+            increment(alias, account)
+        expected = balance("right", account)
+    try:
+        with patch.object(handover, "time", Mock(wraps=time, sleep=commit_right)):
+            yield expected
+    finally:
+        commit_right()
+
+
+def by_callproc(cursor: Any, sql: str) -> int:
+    cursor.callproc("query_to_xml", [sql, False, True, ""])
+    return int(cursor.fetchone()[0].split("<balance>")[1].split("<")[0])
+
+
+def by_copy(cursor: Any, sql: str) -> int:
+    with cursor.copy(f"COPY ({sql}) TO STDOUT") as copy:
+        ((value,),) = copy.rows()
+    return int(value)
+
+
+def by_stream(cursor: Any, sql: str) -> int:
+    ((value,),) = cursor.stream(sql)
+    return value
+
+
+def by_executemany(cursor: Any, sql: str) -> int:
+    cursor.cursor.executemany(sql, [()], returning=True)
+    return cursor.fetchone()[0]
+
+
+def by_server_cursor(cursor: Any, sql: str) -> int:
+    with cursor.connection.cursor("named") as named:
+        return named.execute(sql).fetchone()[0]
+
+
+def by_pipeline(cursor: Any, sql: str) -> int:
+    with cursor.connection.pipeline():
+        return cursor.connection.execute(sql).fetchone()[0]
+
+
+def by_execute(cursor: Any, sql: str) -> int:
+    cursor.execute(sql)
+    return cursor.fetchone()[0]
+
+
+def each_way_to_a_connection_passes_a_lock_on() -> None:
+    """Each way takes the lock once, and once reads under it. The cursors are older than the block."""
+    from txstore.atomic import distributed_atomic
+
+    left, right = (connections[alias].cursor() for alias in BOTH)
+    sql = "SELECT balance FROM accounts WHERE id = 305"
+    locking = "SELECT balance, pg_advisory_xact_lock(305) FROM accounts WHERE id = 305"
+    stale = []
+    for way in (by_callproc, by_copy, by_stream, by_executemany, by_server_cursor, by_pipeline):
+        for lock, read in ((way, by_execute), (by_execute, way)):
+            with half_committed(305) as expected, distributed_atomic(using=BOTH):
+                lock(left, f"SELECT balance FROM ({locking}) AS locked")
+                if read(right, sql) != expected:
+                    stale.append((lock.__name__, read.__name__))
+    assert stale == []
+
+
+def a_running_statement_passes_its_locks_on() -> None:
+    from txstore.atomic import distributed_atomic
+
+    def parameters() -> Iterator[list[int]]:
+        yield [balance("right", 306)]
+
+    sql = "SELECT balance FROM accounts WHERE id = 306 FOR UPDATE"
+    for rows in (lambda: connections["left"].cursor().stream(sql), lambda: fetched(sql)):
+        with half_committed(306) as expected, distributed_atomic(using=BOTH):
+            assert [balance("right", 306) for _ in rows()] == [expected]
+    with half_committed(306) as expected, distributed_atomic(using=BOTH):
+        run("left", sql)
+        connections["left"].cursor().executemany("UPDATE accounts SET balance = %s WHERE id = 306", parameters())
+        assert balance("left", 306) == expected
+
+
+def fetched(sql: str) -> Iterator[object]:
+    """Yields the rows of a server-side cursor in `left`, which it fetches after a statement in `right`."""
+    with connections["left"].chunked_cursor() as cursor:
+        cursor.execute(sql)
+        run("right", "SELECT 1")
+        yield from cursor
+
+
+def a_named_lock_guards_a_database() -> None:
+    from txstore.atomic import commands, distributed_atomic
+    from txstore.conf import get_cluster
+    from txstore.locks import locked
+
+    read = distributed_atomic(using=["right"])(lambda: balance("right", 307))
+    with half_committed(307) as expected:
+        assert locked("guard")(read)() == expected
+    with half_committed(307) as expected, get_cluster().lock("guard"):
+        assert read() == expected
+    with half_committed(307) as expected, distributed_atomic(using=BOTH):
+        run("right", "SELECT 1")
+        with get_cluster().lock("guard"):
+            assert read() == expected
+    with patch.object(commands, "ask") as ask:
+        read()
+    ask.assert_not_called()
+
+
 def more_threads_than_sessions_all_commit() -> None:
     """Behind a small pool, those that wait for a commit in `left` would take the session that it needs."""
 
@@ -130,6 +263,9 @@ CASES = [
     two_databases_guard_each_other,
     a_block_asks_only_when_it_changes_the_database,
     the_wait_leaves_the_transaction_as_it_was,
+    each_way_to_a_connection_passes_a_lock_on,
+    a_running_statement_passes_its_locks_on,
+    a_named_lock_guards_a_database,
 ]
 
 if __name__ == "__main__":

@@ -28,6 +28,8 @@ ESSENTIAL = (
     atomic_copies.a_copy_does_not_delete_the_decision_of_its_original,
     atomic_locks.a_lock_in_the_store_guards_a_database,
     atomic_locks.two_databases_guard_each_other,
+    atomic_locks.each_way_to_a_connection_passes_a_lock_on,
+    atomic_locks.a_named_lock_guards_a_database,
 )
 
 

@@ -9,9 +9,11 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import django
+import psycopg
 from django.conf import settings
 from django.core.management import call_command
 from django.db import connections, transaction
@@ -53,6 +55,23 @@ def move(fault: str) -> None:
         connections["default"].commit = die
 
 
+def write_under_lost_lock(store: dict[str, Any]) -> None:
+    """Writes only to billing. The store's session ends after the block, just before anything is committed."""
+
+    def end_session(execute: Callable[..., object], sql: str, *args: object) -> object:
+        if "SET CONSTRAINTS" in sql:
+            connections["default"].connection.close()
+            with psycopg.connect(**store) as next_holder:
+                next_holder.execute("SELECT pg_advisory_xact_lock(8)")
+        return execute(sql, *args)
+
+    from txstore.atomic import distributed_atomic
+
+    with connections["billing"].execute_wrapper(end_session), distributed_atomic(using=["default", "billing"]):
+        connections["default"].cursor().execute("SELECT pg_advisory_xact_lock(8)")
+        connections["billing"].cursor().execute("INSERT INTO moves (id) VALUES ('the lock is lost')")
+
+
 def read_under_lock() -> None:
     with connections["default"].cursor() as store, connections["billing"].cursor() as billing:
         store.execute("SELECT id FROM moves WHERE id = 'death with a lock' FOR UPDATE")
@@ -83,6 +102,9 @@ def main(config: dict[str, Any]) -> None:
     if config["fault"] in ("death after the decision", "death with a lock"):
         commands.finish = die
     try:
+        if config["fault"] == "the lock is lost":
+            write_under_lost_lock(connections["default"].get_connection_params())
+            return
         using = ["default"] if config["fault"].startswith("billing is not named") else ["default", "billing"]
         distributed_atomic(using=using)(move)(config["fault"])
     except Exception as error:

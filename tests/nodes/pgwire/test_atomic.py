@@ -48,6 +48,7 @@ def run(server: SqlServer, billing: str, fault: str) -> str:
         ("nothing", "hook", [1, 1]),
         long("default is unused", "hook", [0, 1]),
         long("default is only locked", "(1,)\nhook", [0, 1]),
+        ("the lock is lost", "LockLost", [0, 0]),
         long("billing is unused", "hook", [1, 0]),
         long("the code raises", "KeyError", [0, 0]),
         ("the store refuses the commit", "IntegrityError", [0, 0]),

@@ -87,9 +87,13 @@ class AdvisoryLocks:
         return bool(self._held or self.busy)
 
     @property
+    def leases(self) -> tuple[str, ...]:
+        return tuple([held.lock.lease for held in self._held.values()])
+
+    @property
     def fence(self) -> list[Statement]:
         """Returns the conditions under which a write may commit: that the session still has each of its leases."""
-        return conditions_of(tuple([held.lock.lease for held in self._held.values()])) if self._held else []
+        return conditions_of(self.leases) if self._held else []
 
     @property
     def claims(self) -> list[str]:
