@@ -61,7 +61,8 @@ def test_backups_go_on_within_the_limit_if_one_needs_at_most_a_third(tmp_path, s
             newest = writer.back_up(rng.choice((1, 100, 330)) * KB)
     assert size_of(tmp_path) <= MB
     assert former.timeline.files() == {}
-    assert len(writer.timeline.files()) == len(writer.timeline.complete(writer.timeline.files()))
+    inventory = writer.timeline.inventory()
+    assert len(inventory.files) == len(inventory.full_backups) + len(inventory.log)
 
 
 def test_a_backup_that_is_too_large_and_a_long_log_leave_the_newest_backup_and_room_for_the_next(tmp_path):

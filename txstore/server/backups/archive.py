@@ -3,14 +3,15 @@
 An archive holds *versions*: rows and definitions, each with the timestamp at which it begins. Each cluster has a folder
 of its own there, its *timeline*. AFTER and UNTIL are timestamps.
 
-    CLUSTER/full/UNTIL-0          a full backup: the versions that a snapshot at UNTIL sees
-    CLUSTER/log/UNTIL-AFTER       a segment of the log: the versions that begin above AFTER and up to UNTIL
+    CLUSTER/full/UNTIL-0-N        a full backup: the versions that a snapshot at UNTIL sees
+    CLUSTER/log/UNTIL-AFTER-N     a segment of the log: the versions that begin above AFTER and up to UNTIL
     CLUSTER/rows/UNTIL-RANDOM     further rows of a full backup or a segment that has too many to hold them itself
     CLUSTER/head                  how far the log reaches
     CLUSTER/stall                 that the cluster still ran when the log last stood still (stalls.py)
     CLUSTER/id                    tells this archive from others; the first archiver creates it
+    CLUSTER/counts                N for the files of 0.4.0 and 0.5.0, whose names lack it
 
-If a full backup or a segment has row files, its name ends with their number, as in `log/UNTIL-AFTER-3`.
+N is the number of row files that a full backup or a segment has.
 
 *Invariants*: a file is written after all that it refers to. A backup or a segment states facts about the past, so it
 does not matter who writes it, how late, or whether it overlaps with others. Missing files show in the names.
@@ -18,8 +19,9 @@ does not matter who writes it, how late, or whether it overlaps with others. Mis
 
 import re
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple, TypeVar
 
@@ -36,9 +38,11 @@ ROWS = "rows/"
 HEAD = "head"
 STALL = "stall"
 ID = "id"
+COUNTS = "counts"
 SECOND = 1_000 << 16  # as a difference of timestamps, which have milliseconds above their lowest 16 bits
 DAY = 86_400 * SECOND
 READ_AHEAD = 8  # files
+MAX_COUNTED = 200  # a listing reads this many files whose number of row files is not recorded
 
 _CLUSTER = re.compile(r"[0-9a-f]{16,}")
 _SPAN = re.compile(r"([0-9]{19})-([0-9]{1,19})(?:-([0-9]{1,9}))?")
@@ -108,6 +112,15 @@ class Head(msgspec.Struct, frozen=True):
     error: str = ""
 
 
+class RowFileCounts(msgspec.Struct):
+    """The content of the file `counts`. It covers the files up to the timestamp `until` whose names lack their number
+    of row files. `by_file` has the numbers that are not 0.
+    """
+
+    until: int = 0
+    by_file: dict[str, int] = {}
+
+
 class Archive:
     """The place of the backups: a folder, or a prefix in S3. An empty `key` means no encryption."""
 
@@ -147,9 +160,8 @@ class Timeline:
 
     def write_segment(self, span: Span, segment: Segment) -> None:
         """Writes a full backup or a segment of the log, after its row files."""
-        count = f"-{len(segment.row_files)}" if segment.row_files else ""
         try:
-            self.write(f"{LOG if span.after else FULL}{span.until:019}-{span.after}{count}", segment)
+            self.write(f"{LOG if span.after else FULL}{span.until:019}-{span.after}-{len(segment.row_files)}", segment)
         except BackupError:  # it was not admitted; after an OSError, it may have been written
             self.delete(segment.row_files)
             raise
@@ -189,22 +201,57 @@ class Timeline:
         matches = ((folder, _SPAN.fullmatch(name)) for folder in folders for name in self._names(folder))
         return {Span(int(match[2]), int(match[1])): folder + match[0] for folder, match in matches if match}
 
-    def complete(self, files: dict[Span, str]) -> list[Span]:
-        """Returns the spans of those `files` that have all their row files, sorted by their beginnings."""
-        row_files = Counter(until_of(name) for name in self._names(ROWS) if not name.endswith(TEMPORARY))
-        # The third number in a name says how many it needs.
-        needed = {span: sum(map(int, file.split("-")[2:])) for span, file in files.items()}
-        return sorted(span for span in files if row_files[span.until] >= needed[span])
-
     def full_backups(self) -> list[int]:
         """Returns the timestamps of the complete full backups, oldest first."""
-        return [span.until for span in self.complete(self.files([FULL]))]
+        return self._checked(self.files([FULL]), None).full_backups
 
     def inventory(self) -> Inventory:
         # The files are listed in the reverse order of their writing, so that none seems to be missing.
         head = self.find(HEAD, Head)
-        files = self.files()
-        return Inventory(self, files, [], [], head.idle if head else None).with_spans(self.complete(files))
+        return self._checked(self.files(), head.idle if head else None)
+
+    def _checked(self, files: dict[Span, str], idle: Span | None) -> Inventory:
+        """Returns an inventory that relies on those `files` that are not known to have lost a row file."""
+        needed = self._known_counts(files.values())
+        # The newest ones come first, because most restores need them.
+        unknown = sorted((file for file in files.values() if file not in needed), key=until_of, reverse=True)
+        needed |= self._count_row_files(unknown[:MAX_COUNTED])
+        present = Counter(until_of(name) for name in self._names(ROWS) if not name.endswith(TEMPORARY))
+        spans = sorted(span for span, file in files.items() if present[span.until] >= needed.get(file, 0))
+        return Inventory(self, files, [], [], idle, len(unknown)).with_spans(spans)
+
+    def record_counts(self, files: Collection[str]) -> None:
+        """Writes the file `counts` for all full backups and segments, so that no listing has to read them again."""
+        known = self._known_counts(files)
+        old = [file for file in files if _count_in(file) is None]
+        counts = known | self._count_row_files([file for file in old if file not in known])
+        by_file = {file: counts[file] for file in old if counts[file]}
+        self.write(COUNTS, RowFileCounts(max(map(until_of, old), default=0), by_file))
+
+    def _known_counts(self, files: Iterable[str]) -> dict[str, int]:
+        """Returns the numbers of row files that the names of the files tell, or that the file `counts` has."""
+        named = {file: _count_in(file) for file in files}
+        recorded = RowFileCounts()
+        if None in named.values():
+            with suppress(BackupError):  # the archiver replaces a damaged one
+                recorded = self.find(COUNTS, RowFileCounts) or recorded
+        return {
+            file: recorded.by_file.get(file, 0) if count is None else count
+            for file, count in named.items()
+            if count is not None or until_of(file) <= recorded.until
+        }
+
+    def _count_row_files(self, files: list[str]) -> dict[str, int]:
+        """Reads how many row files each of these files has. One that cannot be read is left to a restore to report."""
+
+        def count(file: str) -> int:
+            try:
+                return len(self.read(file, Segment).row_files)
+            except BackupError:
+                return 0
+
+        with ThreadPoolExecutor(READ_AHEAD) as threads:
+            return dict(zip(files, threads.map(count, files, buffersize=READ_AHEAD), strict=True))
 
     def delete_before(self, full_backup: int) -> None:
         """Deletes the files that end before the full backup with this timestamp.
@@ -231,7 +278,8 @@ class Inventory(NamedTuple):
 
     `full_backups` has their timestamps, oldest first, and `log` the spans of the segments. `idle` is the span without
     changes after the last segment (see `Head`), or None if the head is missing. `files` has the file of each span,
-    also of those that are left out of the other fields because they have lost a row file.
+    also of those that are left out of the other fields because they have lost a row file. Of the files,
+    `unrecorded` have no record of their number of row files, and only MAX_COUNTED of these were checked.
     """
 
     timeline: Timeline
@@ -239,6 +287,7 @@ class Inventory(NamedTuple):
     full_backups: list[int]
     log: list[Span]
     idle: Span | None
+    unrecorded: int = 0
 
     @property
     def end(self) -> int:
@@ -259,7 +308,11 @@ class Inventory(NamedTuple):
 
     def describe(self) -> str:
         """Returns the words that complete "It can restore …"."""
-        return ", and ".join(map(str, self.ranges())) or "nothing, because it has no full backup that is complete"
+        if not (ranges := ", and ".join(map(str, self.ranges()))):
+            return "nothing, because it has no full backup that is complete"
+        if (unchecked := self.unrecorded - MAX_COUNTED) > 0:
+            return f"{ranges}, unless one of {unchecked:,} unchecked files of an earlier version has lost rows"
+        return ranges
 
     def files_for(self, ts: int) -> list[str]:
         """Returns the full backup and the segments that give the state at `ts`. Raises BackupError at a gap."""
@@ -297,6 +350,12 @@ def ranges_of(full_backups: Iterable[int], covered: Iterable[Span]) -> list[Rang
         elif is_full:
             ranges.append(Range(start, reached))
     return ranges
+
+
+def _count_in(file: str) -> int | None:
+    """Returns the number N with which the name of a full backup or a segment ends, or None if it has none."""
+    numbers = file.split("-")
+    return int(numbers[2]) if numbers[2:] else None
 
 
 def until_of(file: str) -> int:

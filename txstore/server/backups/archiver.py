@@ -148,7 +148,8 @@ def maintain(
     """Does the periodic *maintenance* of a timeline, and returns whether its `inventory` is now out of date.
 
     It first deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if there is
-    none, if the newest is a day old, if the log has a gap after it, or if one is wanted early.
+    none, if the newest is a day old, if the log has a gap after it, or if one is wanted early. Otherwise it counts the
+    row files that an earlier version has written, once.
     """
     has_deleted = _delete_expired(inventory, inventory.end, kept_days)
     inventory.timeline.delete_old_heads()
@@ -156,7 +157,9 @@ def maintain(
         ts, rows = dump.back_up(cluster, inventory.timeline.archive, jobs)
         logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)
         return True
-    return has_deleted
+    if inventory.unrecorded:
+        inventory.timeline.record_counts(inventory.files.values())
+    return has_deleted or bool(inventory.unrecorded)
 
 
 def _delete_expired(inventory: Inventory, now: int, kept_days: float) -> bool:
