@@ -15,7 +15,7 @@ from tests.support.backups import JOBS, restore_from, start_log
 from tests.support.cluster import drop_everything
 from txstore.server import store
 from txstore.server.backups import archiver, configured, dump, envelope, status
-from txstore.server.backups.archive import Archive
+from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Segment
 from txstore.server.backups.storage import open_storage
 from txstore.server.backups.targets import Target
 from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
@@ -101,19 +101,74 @@ def test_a_new_archive_gets_a_key_that_is_not_lost_silently(client, location, co
 
 def test_an_archive_without_a_key_needs_consent_and_stays_readable(client, location, command, settings):
     settings.HOST = Host(1, "db1")  # the other hosts would not get a generated key
-    with pytest.raises(CommandError, match="a new archive in S3 needs a key"):
-        command("backup", location)
-    settings.BACKUPS = BackupConfig(location)
-    with pytest.raises(DataDirError, match="a new archive in S3 needs a key"):
-        configured.check()
-    settings.HOST = None
-    settings.BACKUPS = BackupConfig(declines_key=True)
-    assert command("backup", location) == ""
+    for _ in ("new", "with plain files"):
+        settings.BACKUPS = BackupConfig(location)
+        with pytest.raises(CommandError, match="an archive in S3 needs a key"):
+            command("backup", location)
+        with pytest.raises(DataDirError, match="an archive in S3 needs a key"):
+            configured.check()
+        settings.BACKUPS = BackupConfig(declines_key=True)
+        assert command("backup", location) == ""
     settings.BACKUPS = BackupConfig()
-    assert "has no key" in command("backup", location)
     assert (kinds_of_files(location), settings.DATA_DIR.backup_keys.exists()) == ({envelope.PLAIN}, False)
     command("restore", location, "--table", "notes", "--as", "copy")
     assert client.query("TABLE copy")[:] == [[7]]
+
+
+def test_a_plain_archive_gets_a_key_and_its_plain_files_serve_only_the_earlier_times(client, location, command, caplog):
+    def restored(ts=0):
+        client.execute("DROP TABLE IF EXISTS copy")
+        restore_from(client, archive, Target(ts, table="notes"), "copy")
+        return client.query("SELECT id FROM copy ORDER BY 1")[:]
+
+    plain, log = start_log(client, Archive(location))
+    plain.write(ID, "old")
+    client.execute("INSERT INTO notes VALUES (8)")
+    log.extend()
+    before = plain.inventory().end
+    client.execute("INSERT INTO notes VALUES (9)")
+    archive = configured.open_for_writing(location)
+    assert "keep a copy away from this machine" in configured.key_warning(location)
+    (timeline,) = archive.timelines()
+    assert (restored(), timeline.find(ID, str)) == ([[7], [8]], None)
+    assert "had no key at that time" in caplog.text
+    caplog.clear()
+    log = archiver.LogWriter(lambda: client, timeline, "test")
+    log.extend()
+    archiver.maintain(client, timeline.inventory(), 7, JOBS)
+    client.execute("INSERT INTO notes VALUES (10)")
+    log.extend()
+    assert restored() == [[7], [8], [9], [10]]
+    assert "had no key" not in caplog.text
+    assert restored(before) == [[7], [8]]
+    inventory = timeline.inventory()
+    assert inventory.log_end(before) == inventory.end
+
+    full, segment = inventory.files_for(inventory.end)
+    for file, kind in [(full, Segment), (segment, Segment), (HEAD, Head)]:
+        plain.write(file, content := timeline.read(file, kind))
+        with pytest.raises(BackupError, match="is not encrypted"):
+            restored()
+        timeline.write(file, content)
+    timeline.delete([full])  # the plain full backup does not take its place
+    with pytest.raises(BackupError, match="is incomplete"):
+        restored()
+
+    timeline.write(ID, "new")
+    for _ in ("makes a full backup", "deletes what has expired"):
+        archiver.maintain(client, timeline.inventory(), 0, JOBS)
+        log.extend()
+    assert kinds_of_files(location) == {envelope.ENCRYPTED}
+
+
+def test_a_key_accepts_no_plain_archive_that_appears_later(client, location, command):
+    command("backup", location)
+    (timeline,) = configured.open_for_reading(location).timelines()
+    timeline.delete(timeline.files().values())
+    dump.back_up(client, Archive(location), JOBS)
+    configured.open_for_writing(location)
+    with pytest.raises(CommandError, match="is not encrypted"):
+        command("restore", location, "--table", "notes", "--as", "copy")
 
 
 def test_a_wrong_account_and_an_unknown_authority_are_refused(location, monkeypatch):

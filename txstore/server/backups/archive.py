@@ -10,19 +10,24 @@ of its own there, its *timeline*. AFTER and UNTIL are timestamps.
     CLUSTER/stall                 that the cluster still ran when the log last stood still (stalls.py)
     CLUSTER/id                    tells this archive from others; the first archiver creates it
     CLUSTER/counts                N for the files of 0.4.0 and 0.5.0, whose names lack it
+    plain-DIGEST                  until when each timeline was written without the key that has this digest
 
 N is the number of row files that a full backup or a segment has.
 
 *Invariants*: a file is written after all that it refers to. A backup or a segment states facts about the past, so it
-does not matter who writes it, how late, or whether it overlaps with others. Missing files show in the names.
+does not matter who writes it, how late, or whether it overlaps with others. Missing files show in the names. No
+plain file has a part in the state at a timestamp after its timeline's `plain_until`.
 """
 
+import hashlib
+import os
 import re
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -137,6 +142,28 @@ class Archive:
         """Returns the timeline of each cluster that has files here."""
         return [Timeline(self, name) for name in sorted(self.storage.names("")) if _CLUSTER.fullmatch(name)]
 
+    @cached_property
+    def plain_ends(self) -> dict[str, int]:
+        """Has the last timestamp that each cluster had archived when the archive got its key."""
+        if not self.key:
+            return {}
+        try:
+            content = envelope.unseal(self._plain_file, self.storage.read(self._plain_file), self.key)
+        except FileNotFoundError:
+            return {}
+        except ValueError as error:
+            raise BackupError(f"{self.location.rstrip('/')}/{self._plain_file} {error}") from error
+        return msgspec.msgpack.decode(content, type=dict[str, int])
+
+    def record_plain_ends(self, ends: dict[str, int]) -> None:
+        """Lets this key open the plain files up to these timestamps. Only a key that is new may get that consent."""
+        self.storage.write(self._plain_file, envelope.seal(self._plain_file, msgspec.msgpack.encode(ends), self.key))
+
+    @property
+    def _plain_file(self) -> str:
+        # Two processes may each generate a key. The one that loses must not replace the other's file.
+        return f"plain-{hashlib.sha256(os.fsencode(self.key)).hexdigest()[:16]}"
+
 
 class Timeline:
     """Holds one cluster's files in an archive. The methods raise BackupError or OSError."""
@@ -147,6 +174,11 @@ class Timeline:
 
     def __str__(self) -> str:
         return f"{self.archive.location.rstrip('/')}/{self.cluster}"
+
+    @property
+    def plain_until(self) -> int:
+        """Returns the timestamp up to which the files may be plain although the archive has a key, or 0."""
+        return self.archive.plain_ends.get(self.cluster, 0)
 
     def write(self, file: str, content: object) -> None:
         """Encodes and seals the content, and creates or replaces the file with it."""
@@ -170,15 +202,23 @@ class Timeline:
         """Returns the content of the file as a `kind`, or None if the file is missing."""
         name = f"{self.cluster}/{file}"
         try:
-            content = envelope.unseal(name, self.archive.storage.read(name), self.archive.key)
+            data = self.archive.storage.read(name)
         except FileNotFoundError:
             return None
+        is_before_key = data.startswith(envelope.PLAIN) and self.plain_until >= max(1, until_of(file))
+        if is_before_key and file == ID:
+            return None  # so the archiver writes an encrypted one, which stops all writers without the key
+        try:
+            encoded = envelope.unseal(name, data, "" if is_before_key else self.archive.key)
         except ValueError as error:
             raise BackupError(f"{self}/{file} {error}") from error
         try:
-            return msgspec.msgpack.decode(content, type=kind)
+            content = msgspec.msgpack.decode(encoded, type=kind)
         except msgspec.DecodeError as error:
             raise BackupError(f"this version of txstore cannot read {self}/{file}: {error}") from error
+        if is_before_key and isinstance(content, Head) and content.idle.until > self.plain_until:
+            raise BackupError(f"{self}/{file} {envelope.NOT_ENCRYPTED}")
+        return content
 
     def read(self, file: str, kind: type[T]) -> T:
         """Returns the content of a file that must exist."""
@@ -300,7 +340,15 @@ class Inventory(NamedTuple):
         return self._replace(full_backups=full_backups, log=[span for span in spans if span.after])
 
     def ranges(self) -> list[Range]:
-        return ranges_of(self.full_backups, self._covered())
+        """Returns what can be restored. A plain full backup serves no timestamp after the archive has got its key."""
+        end = self.timeline.plain_until
+        plain = ranges_of([ts for ts in self.full_backups if ts <= end], self._covered())
+        later = ranges_of([ts for ts in self.full_backups if ts > end], self._covered())
+        return [Range(first, min(last, end)) for first, last in plain] + later
+
+    def log_end(self, ts: int) -> int:
+        """Returns how far the log reaches from this timestamp on without a gap."""
+        return ranges_of([ts], self._covered())[0].last
 
     def has(self, ts: int) -> bool:
         """Returns whether the state at this timestamp can be restored."""

@@ -1,9 +1,11 @@
 """Opens archives as the settings say: it decides where the backups go, and which key they get.
 
 Without TXSTORE_BACKUPS they go to the *local archive* in the data directory. Like the data beside it, that is not
-encrypted. An archive in S3 is encrypted unless the operator declines, or it was begun without a key.
+encrypted. An archive in S3 is encrypted unless the operator declines. One that was begun without a key keeps its plain
+files until they expire.
 
-*Invariant*: a key is generated only where one file serves all programs of the cluster, and it is never replaced.
+*Invariants*: a key is generated only where one file serves all programs of the cluster, and it is never replaced. It
+opens only those plain files that are older than itself, whatever the archive holds later.
 """
 
 import hashlib
@@ -11,11 +13,13 @@ import os
 import secrets
 import tempfile
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from django.conf import settings
 
-from txstore.server.backups.archive import ID, Archive, BackupError, Segment
+from txstore.protocol import ids
+from txstore.server.backups.archive import ID, Archive, BackupError, Segment, until_of
 from txstore.server.backups.quota import Quota
 from txstore.server.backups.storage import S3_SCHEME, check_storage
 from txstore.server.config.data_dir import DataDirError, Host, sync
@@ -23,6 +27,8 @@ from txstore.server.config.data_dir import DataDirError, Host, sync
 # Each local archive copies all commits of the cluster, so a large cluster cannot afford one on every host.
 MAX_LOCAL_ARCHIVES = 3
 KEY_ADVICE = "set TXSTORE_BACKUP_KEY to the output of `openssl rand -hex 32`, or to none if you want no encryption"
+NEW_PLACE_ADVICE = ". If the archive has plain files, a key of your own needs a new place in TXSTORE_BACKUPS"
+MAX_CLOCK_LEAD = timedelta(minutes=1)  # of the cluster's timestamps over this machine's clock
 
 
 def location() -> str:
@@ -56,13 +62,18 @@ def open_for_reading(place: str) -> Archive:
 
 
 def open_for_writing(place: str) -> Archive:
-    """Opens an archive, and gives it a key if it is new and in S3. Raises BackupError or OSError."""
+    """Opens an archive, and gives it a key if it is in S3 and has none. Raises BackupError or OSError."""
     archive = open_for_reading(place)
-    if archive.key or not _lacks_own_key(place) or _has_plain_files(archive):
+    if archive.key or not _lacks_own_key(place):
         return archive
+    plain_ends = _plain_ends(archive)
     if not can_generate_keys():
-        raise BackupError(f"a new archive in S3 needs a key: {KEY_ADVICE}")
-    _generate_key(_key_file(place))
+        raise BackupError(f"an archive in S3 needs a key: {KEY_ADVICE}{NEW_PLACE_ADVICE if plain_ends else ''}")
+    settings.DATA_DIR.require_owner()
+    new_key = secrets.token_hex(32)
+    if plain_ends:  # this comes first, so that no crash leaves a key that cannot open the archive
+        Archive(place, new_key).record_plain_ends(plain_ends)
+    _save_key(_key_file(place), new_key)
     return open_for_reading(place)
 
 
@@ -89,7 +100,7 @@ def key_warning(place: str) -> str:
             f"{place} is encrypted with a generated key, which is only in {_key_file(place)}. Nobody can restore the"
             " archive without it: keep a copy away from this machine, and then give it in TXSTORE_BACKUP_KEY"
         )
-    return f"{place} has no key: {KEY_ADVICE}. An archive that has files cannot get a key, so name a new one with it"
+    return f"no backups are made, because {place} has no key: {KEY_ADVICE}{NEW_PLACE_ADVICE}"
 
 
 def note() -> str:
@@ -115,12 +126,18 @@ def _lacks_own_key(place: str) -> bool:
     return place.startswith(S3_SCHEME) and not settings.BACKUPS.key and not settings.BACKUPS.declines_key
 
 
-def _has_plain_files(archive: Archive) -> bool:
-    """Returns whether an archive was begun without a key. Raises BackupError if it is encrypted."""
+def _plain_ends(archive: Archive) -> dict[str, int]:
+    """Returns where each timeline of an archive without a key ends. Raises BackupError if it is encrypted."""
+    # A file whose name lies in the future must not make room for later forgeries.
+    latest = ids.timestamp_at(datetime.now(UTC) + MAX_CLOCK_LEAD)
+    ends = {}
     for timeline in archive.timelines():
-        if timeline.find(ID, str) or any(timeline.find(file, Segment) for file in timeline.files().values()):
-            return True
-    return False
+        timeline.find(ID, str)
+        inventory = timeline.inventory()
+        if inventory.files:
+            timeline.find(max(inventory.files.values(), key=until_of), Segment)
+        ends[timeline.cluster] = max(1, min(inventory.end, latest))
+    return ends
 
 
 def _key_file(place: str) -> Path:
@@ -129,12 +146,11 @@ def _key_file(place: str) -> Path:
     return Path(settings.DATA_DIR.backup_keys, f"{bucket}-{digest[:8]}")
 
 
-def _generate_key(file: Path) -> None:
-    """Durably creates the file with a random key, unless another process is first."""
-    settings.DATA_DIR.require_owner()
+def _save_key(file: Path, new_key: str) -> None:
+    """Durably creates the file with the key, unless another process is first."""
     file.parent.mkdir(mode=0o700, exist_ok=True)
     with tempfile.NamedTemporaryFile("w", dir=file.parent) as temporary, suppress(FileExistsError):
-        print(secrets.token_hex(32), file=temporary, flush=True)
+        print(new_key, file=temporary, flush=True)
         os.fsync(temporary.fileno())
         os.link(temporary.name, file)
     sync(file.parent)

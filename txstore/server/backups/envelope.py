@@ -7,7 +7,8 @@ A file has one of these two layouts, in which the body is the compressed content
 HKDF derives each file's key and nonce from the operator's key and the salt.
 
 *Invariants*: a file opens only under the name that it was written with, so files cannot be swapped unnoticed. With a
-key, only encrypted files open, because anybody who can write to the archive could forge a plain one.
+key, only encrypted files open, because anybody who can write to the archive could forge a plain one. archive.py
+decides which files are older than the key.
 """
 
 import hashlib

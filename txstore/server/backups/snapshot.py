@@ -8,6 +8,7 @@ The newest version of each row and definition wins, so the files can be replayed
 from __future__ import annotations
 
 import hashlib
+import logging
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
@@ -39,6 +40,8 @@ ON CONFLICT (id, key) DO UPDATE SET ts = excluded.ts, row = excluded.row WHERE e
 _INDEX_KEYS = "SELECT parts FROM index_keys WHERE id = ? AND row_key = ?"
 _ROWS = "SELECT key, row FROM versions WHERE id = ? AND row IS NOT NULL ORDER BY key"
 
+logger = logging.getLogger(__name__)
+
 
 @contextmanager
 def replay(
@@ -48,6 +51,8 @@ def replay(
 
     With a `table` or a `database`, the snapshot has all definitions, but only the rows of `selected_ids`.
     """
+    if ts <= inventory.timeline.plain_until:
+        logger.warning("the archive had no key at that time, so whoever can write to it may have changed these files")
     # Without a name, SQLite unlinks its file at once, so that not even a killed restore leaves the rows behind. The
     # threads share this connection, but must not share its prepared statements.
     with closing(sqlite3.connect("", check_same_thread=False, cached_statements=0)) as db:

@@ -114,7 +114,7 @@ class ReplacementFinder:
         inventory = None if self._archive is None else inventory_of(self._cluster, self._archive)
         definitions = []
         if inventory is not None:
-            archived_until = max([start, *[last for first, last in inventory.ranges() if first <= start <= last]])
+            archived_until = inventory.log_end(start) if inventory.has(start) else start
             segments = inventory.timeline.read_all(inventory.log_between(start, archived_until), Segment)
             definitions = [version for segment in segments for version in segment.definitions if version.ts > start]
         now, newest = dump.read_definitions(self._cluster, archived_until, 0)
