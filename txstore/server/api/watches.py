@@ -1,7 +1,7 @@
-"""Ends what a token has begun once that token stops working, or its user loses the right to it.
+"""Ends what a token or a browser's session has begun once that stops working, or its user loses the right to it.
 
-Each request is authenticated at its start. A *watch* covers what lasts longer: an open transaction, a stream, or a slow
-request. A thread checks all watches each second. That is cheap, because the tokens are cached (auth.py).
+Each request is authenticated at its start. A *watch* covers what lasts longer: an open transaction, a lease, a stream,
+or a slow request. A thread checks all watches each second. That is cheap, because the tokens are cached (auth.py).
 """
 
 import logging
@@ -15,11 +15,13 @@ from typing import NamedTuple
 
 from django.contrib.auth.models import User
 
-from txstore.errors import StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.server import store
 from txstore.server.api import auth
 from txstore.server.api.fields import MAX_TIMEOUT_MS
+from txstore.server.models import WRITE
 from txstore.server.roles.admission import Action, is_admitted
+from txstore.server.state.sessions import BrowserSession
 
 INTERVAL_S = 1.0
 
@@ -27,12 +29,13 @@ logger = logging.getLogger(__name__)
 
 
 class Watch(NamedTuple):
-    """Calls `end` in the thread once the Authorization `header` is refused, or its user is not `is_allowed` any more.
+    """Calls `end` in the thread once the `credential` is refused, or its user is not `is_allowed` any more.
 
-    It is dropped then, or at the monotonic time `until`. If `end` raises a StoreError, it is called again later.
+    A token is given as its Authorization header. The watch is dropped then, or at the monotonic time `until`. If `end`
+    raises a StoreError that may pass, it is called again later.
     """
 
-    header: str
+    credential: str | BrowserSession
     end: Callable[[], object]
     is_allowed: Callable[[User], bool] = lambda user: True
     until: float = inf
@@ -58,6 +61,18 @@ def watch_transaction(id: str, user: int, header: str, idle_ms: int = 0) -> None
     )
 
 
+def watch_lease(id: str, user: int, header: str, ttl_ms: int) -> None:
+    """Watches a lease under the key `(user, id)`, for as long as it can last after a request for `ttl_ms`."""
+    until = time.monotonic() + (MAX_TIMEOUT_MS + ttl_ms) / 1000
+    earlier = watches.get((user, id))  # a renewal that would shorten the lease may fail
+    watches[user, id] = Watch(
+        header,
+        lambda: store.cluster().on_behalf_of(user).release_lease(id),
+        lambda owner: owner.has_perm(WRITE),
+        until if earlier is None else max(until, earlier.until),
+    )
+
+
 def start() -> None:
     """Starts a thread that checks the watches until the process exits."""
     threading.Thread(target=_run, name="watches tokens", daemon=True).start()
@@ -72,17 +87,21 @@ def _run() -> None:
             logger.exception("the tokens of open transactions and streams cannot be checked")
 
 
+def _user_of(credential: str | BrowserSession) -> User | None:
+    return auth.user_of(credential) if isinstance(credential, str) else credential.user()
+
+
 def _check() -> None:
-    user_of = cache(auth.user_of)
+    user_of = cache(_user_of)
     now = time.monotonic()
     for key, watch in reversed(watches.copy().items()):  # the newest are the most likely to be still open
         if now < watch.until:
             try:
-                if (user := user_of(watch.header)) is not None and watch.is_allowed(user):
+                if (user := user_of(watch.credential)) is not None and watch.is_allowed(user):
                     continue
                 watch.end()
             except StoreError as error:
-                if error.info.retryable:
+                if error.info.retryable or error.info.outcome == TxnOutcome.UNKNOWN:
                     continue
         with suppress(KeyError):
             if watches[key] is watch:

@@ -27,5 +27,6 @@ PERMISSIONS_POLICY = "camera=(), display-capture=(), geolocation=(), microphone=
 # then get the pages that were read for other users (txstore/server/web/sse.py).
 SHARED_FEED = "txstore-shared-feed"
 USER_KEY = "txstore.user"  # in the WSGI environment: the id of the authenticated user
+BROWSER_SESSION_KEY = "txstore.session"  # in the WSGI environment: the session that the request must not outlast
 ARRIVED_KEY = "txstore.arrived"  # in the WSGI environment: the monotonic time at which the request entered its queue
 API_PREFIX = "/api/v1/"

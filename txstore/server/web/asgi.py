@@ -302,20 +302,19 @@ class AsgiApplication:
         A job that `is_costly` reaches the nodes through separate connections (`store.is_costly_request`).
         """
         store.is_costly_request.set(is_costly)
-        environ: dict[str, Any] = {}
         response = None
         start = _request_clock.seconds()
         try:
             with job.cancel_scope:
-                response = job.handler(job, environ)
+                response = job.handler(job)
         except Cancelled as cancelled:
             traceback.clear_frames(cancelled.__traceback__)  # frees the parsed body without a garbage collection
         except Exception:  # this is a bug of the server, because Django handles the errors of its views
             logger.exception("%s %s failed", job.scope["method"], job.scope["path"])
             response = problem(internal_error_info(job.scope["method"]))
-        loop.call_soon_threadsafe(self._on_done, job, response, environ, _request_clock.seconds() - start)
+        loop.call_soon_threadsafe(self._on_done, job, response, _request_clock.seconds() - start)
 
-    def _on_done(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
+    def _on_done(self, job: HttpJob, response: RawResponse | None, cpu_s: float) -> None:
         """Charges the caller, delivers the answer and frees the thread, on the event loop."""
         self._threads.done()
         name = job.caller.name  # the queue knows the job by this name, which authentication may change below
@@ -323,7 +322,7 @@ class AsgiApplication:
         charged_s = cpu_s + (CANCELLED_S if job.cancel_scope.is_cancelled else 0.0)
         self._throttle.charge(name, charged_s, allowance, is_admin=job.queue is self._pages)
         if response is not None:
-            job.caller = self._callers.update(job.caller, environ, response.status)
+            job.caller = self._callers.update(job.caller, job.environ, response.status)
         job.finish(response)
         job.leave(name)
         self._gc_trigger.add(len(job.body) + (len(response.body) if response else 0))

@@ -1,7 +1,7 @@
 """Tracks one request from its queue to its answer.
 
-A request has `queue_s` seconds to get a thread, and `request_s` seconds in total. If it times out, loses its token, or
-its caller disconnects, it leaves the queue, or its work on the nodes is cancelled.
+A request has `queue_s` seconds to get a thread, and `request_s` seconds in total. If it times out, loses its token or
+session, or its caller disconnects, it leaves the queue, or its work on the nodes is cancelled.
 Its thread counts as busy until it returns.
 
 *Invariant*: only the first answer counts. It is None if the caller has disconnected.
@@ -22,12 +22,13 @@ from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.problems import SAFE_METHODS
 from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
+from txstore.server.config.http import BROWSER_SESSION_KEY
 from txstore.server.web.admission import Caller, FairQueue, QueueFull
 from txstore.server.web.responses import RawResponse, problem
 
 _rejections = ThrottledLog(logging.getLogger("txstore.web"))
 
-Handler = Callable[["HttpJob", dict[str, Any]], RawResponse]
+Handler = Callable[["HttpJob"], RawResponse]
 
 
 def authorization_of(scope: Any) -> str:
@@ -37,7 +38,7 @@ def authorization_of(scope: Any) -> str:
 class HttpJob:
     """One request that needs a thread. Apart from `handler`, it is used on the event loop.
 
-    `scope` is the request's ASGI scope. `handler` runs in the thread, fills the WSGI environment and returns the
+    `scope` is the request's ASGI scope. `handler` runs in the thread, fills the WSGI `environ` and returns the
     answer. The future `response` gets that answer, or an error if the request is refused or takes too long.
     """
 
@@ -48,6 +49,7 @@ class HttpJob:
         self.body = body
         self.caller = caller
         self.handler = handler
+        self.environ: dict[str, Any] = {}
         self.cancel_scope = CancelScope()
         self.response: asyncio.Future[RawResponse | None] = asyncio.get_running_loop().create_future()
         self.queue = queue
@@ -83,14 +85,17 @@ class HttpJob:
         watches.pop(self, None)
 
     def check(self, now: float) -> None:
-        """Stops the job if its time is up, and else watches its token. Its connection calls this once a second."""
+        """Stops the job if its time is up, and else watches its caller. Its connection calls this once a second."""
         if now > self._deadline and self._started:
             self._interrupt("took too long")
         elif now > self._deadline:
             self._stop(self._rejection("has waited too long for a thread"))
-        elif self._started and self.caller.has_token and self.caller.is_authenticated and not self.response.done():
-            end = partial(self.response.get_loop().call_soon_threadsafe, self._interrupt, "has lost its token")
-            watches[self] = Watch(authorization_of(self.scope), end)
+        elif self._started and not self.response.done():
+            interrupt = partial(self.response.get_loop().call_soon_threadsafe, self._interrupt)
+            if (session := self.environ.get(BROWSER_SESSION_KEY)) is not None:
+                watches[self] = Watch(session, partial(interrupt, "has lost its session"))
+            elif self.caller.has_token and self.caller.is_authenticated:
+                watches[self] = Watch(authorization_of(self.scope), partial(interrupt, "has lost its token"))
 
     def _interrupt(self, reason: str) -> None:
         self._stop(self._interruption(reason))

@@ -29,8 +29,11 @@ from txstore.protocol.requests import Origin
 from txstore.server.accounts import actors, stamps
 from txstore.server.accounts.lockout import full_address
 from txstore.server.accounts.refusals import drop_messages
-from txstore.server.config.http import API_PREFIX, PERMISSIONS_POLICY, USER_KEY
-from txstore.server.state import follower
+from txstore.server.config.http import API_PREFIX, BROWSER_SESSION_KEY, PERMISSIONS_POLICY, USER_KEY
+from txstore.server.state import follower, sessions
+
+# These pages may end or renew their own session, and must still answer.
+ACCOUNT_PAGES = ("/admin/login/", "/admin/logout/", "/admin/password_change/", "/admin/auth/user/")
 
 logger = logging.getLogger("txstore.pages")
 
@@ -128,7 +131,8 @@ class Csrf(BrowserOnlyMixin, CsrfViewMiddleware):
 class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
     """Django's authentication by session, for pages only.
 
-    If the page has loaded the session's user, it also reports that user to the web server's admission control.
+    If the page has loaded the session's user, it also reports that user to the web server's admission control, and
+    the session to the request's job, which stops when the session ends (jobs.py).
     """
 
     def process_request(self, request: HttpRequest) -> None:
@@ -137,9 +141,13 @@ class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
 
     def _user_of(self, request: HttpRequest) -> object:
         """Returns the session's user. It first ends a session whose stamp is outdated."""
-        if (user := request.session.get(SESSION_KEY)) and stamps.of_session(request) != stamps.stamp_of(int(user)):
+        if (pk := request.session.get(SESSION_KEY)) and stamps.of_session(request) != stamps.stamp_of(int(pk)):
             request.session.flush()
-        return get_user(request)
+        user = get_user(request)
+        if user.is_staff and not request.path_info.startswith(ACCOUNT_PAGES):
+            id = request.session.get(sessions.ID, "")
+            request.META[BROWSER_SESSION_KEY] = sessions.BrowserSession(id, user.pk, stamps.of_session(request))
+        return user
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         user = getattr(request, "_cached_user", None)

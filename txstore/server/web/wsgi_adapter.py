@@ -33,11 +33,11 @@ _BASE_ENVIRON = {
 }
 
 
-def call_application(application: Callable[..., Any], job: HttpJob, environ: dict[str, Any]) -> RawResponse:
+def call_application(application: Callable[..., Any], job: HttpJob) -> RawResponse:
     """Returns the WSGI application's response to a complete request."""
-    _fill_environ(environ, job)
+    _fill_environ(job)
     start: list[Any] = []  # gets the arguments of WSGI's `start_response`: a status such as "200 OK", and the headers
-    response = application(environ, lambda *status_and_headers: start.extend(status_and_headers))
+    response = application(job.environ, lambda *status_and_headers: start.extend(status_and_headers))
     try:
         body = b"".join(response)
     finally:
@@ -46,10 +46,10 @@ def call_application(application: Callable[..., Any], job: HttpJob, environ: dic
     return RawResponse(int(start[0][:3]), headers, body)
 
 
-def authenticate(job: HttpJob, environ: dict[str, Any]) -> RawResponse:
+def authenticate(job: HttpJob) -> RawResponse:
     """Returns AUTHENTICATED if the request's token is valid, or else the API's error."""
-    _fill_environ(environ, job)
-    request = Request(WSGIRequest(environ), authenticators=[BearerToken()])
+    _fill_environ(job)
+    request = Request(WSGIRequest(job.environ), authenticators=[BearerToken()])
     try:
         BearerToken().authenticate(request)
     except (APIException, StoreError) as error:
@@ -62,9 +62,10 @@ def authenticate(job: HttpJob, environ: dict[str, Any]) -> RawResponse:
     return AUTHENTICATED
 
 
-def _fill_environ(environ: dict[str, Any], job: HttpJob) -> None:
+def _fill_environ(job: HttpJob) -> None:
     """Puts the request into the WSGI environment (PEP 3333). asgiref's adapter takes three times as long."""
     scope = job.scope
+    environ = job.environ
     server = scope["server"] or ("localhost", 80)
     environ.update(_BASE_ENVIRON)
     environ[ARRIVED_KEY] = job.arrived

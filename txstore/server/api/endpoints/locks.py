@@ -8,7 +8,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from txstore.errors import NotFound, TooManyRequests
+from txstore.errors import LockLost, NotFound, TooManyRequests
 from txstore.protocol.json_values import time_to_json
 from txstore.protocol.leases import MAX_TTL_S, MIN_TTL_S
 from txstore.protocol.lock_table import MAX_NAME_BYTES
@@ -16,6 +16,7 @@ from txstore.server import store
 from txstore.server.api import examples, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, LeaseId, doc, matching
+from txstore.server.api.watches import watch_lease, watches
 from txstore.server.models import WRITE
 
 LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_NAME_BYTES} printable ASCII characters")]
@@ -98,6 +99,7 @@ class LocksView(StoreView):
         holder = body.holder or request.user.get_username()[:70]
         with _waiting(request.user.pk) if body.wait_ms else nullcontext():
             lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)
+        watch_lease(lease.id, request.user.pk, request.META["HTTP_AUTHORIZATION"], body.ttl_ms)
         return Lease(lease.id, str(lease.token), body.ttl_ms)
 
 
@@ -108,7 +110,9 @@ class LeaseView(StoreView):
 
     @endpoint("release_lease", "Release a named lock", errors=(504,))
     def delete(self, request: ApiRequest, id: LeaseId) -> None:
-        if not store.on_behalf_of(request.user).release_lease(id):
+        is_released = store.on_behalf_of(request.user).release_lease(id)
+        watches.pop((request.user.pk, id), None)
+        if not is_released:
             raise NotFound("You have no such lease: it has expired or was released.")
 
 
@@ -117,7 +121,13 @@ class RenewView(StoreView):
 
     @endpoint("renew_lease", "Make the lease of a named lock last longer", errors=(409, 504))
     def post(self, request: ApiRequest, id: LeaseId, body: Renewal) -> None:
-        store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
+        # The watch comes first, because the renewal may commit although this request is stopped.
+        watch_lease(id, request.user.pk, request.META["HTTP_AUTHORIZATION"], body.ttl_ms)
+        try:
+            store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
+        except LockLost:
+            watches.pop((request.user.pk, id), None)
+            raise
 
 
 @contextmanager
