@@ -357,18 +357,18 @@ class SpoolResponse(msgspec.Struct, array_like=True, tag=211):
 
 
 class SessionsRequest(msgspec.Struct, array_like=True, tag=212):
-    """Asks a gateway how many SQL sessions it has in a database. If it `terminates`, the gateway also ends them."""
+    """Asks a gateway for its SQL sessions in a database. The gateway also ends those of the `ended_roles`."""
 
     request_id: int
     database: str
-    terminates: bool
+    ended_roles: list[int]
 
 
 class SessionsResponse(msgspec.Struct, array_like=True, tag=213):
-    """Answers a SessionsRequest."""
+    """Answers a SessionsRequest with the role that has logged in, for each session."""
 
     request_id: int
-    count: int
+    roles: list[int]
 
 
 class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):

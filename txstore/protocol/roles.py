@@ -7,9 +7,11 @@ a name that is deleted and created again inherits nothing.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
+
+from txstore.errors import BadRequest
 
 # These are the ids of PostgreSQL's own roles: PUBLIC, pg_database_owner, pg_read_all_data and pg_write_all_data.
 PUBLIC = 0
@@ -45,6 +47,7 @@ class Role(msgspec.Struct, array_like=True, frozen=True):
     member_of: tuple[int, ...] = ()
     may_log_in: bool = False
     may_create_databases: bool = False
+    is_superuser: bool = False
 
 
 BUILT_IN = (
@@ -152,3 +155,18 @@ def system_statement(command: str, argument: object) -> str:
     # JSON's escape for an apostrophe keeps that from ending the SQL string.
     quoted = msgspec.json.encode(argument).decode().replace("'", "\\u0027")
     return f"{command} '{quoted}'"
+
+
+def check_signal(own_roles: Collection[int], role: int, is_superuser: bool, terminates: bool) -> None:
+    """Raises PostgreSQL's error unless a sender with `own_roles`, who is no superuser, may signal a session of `role`.
+
+    `is_superuser` describes the session's role.
+    """
+    if is_superuser:
+        needed = "a superuser may signal a superuser"
+    elif SIGNAL_BACKEND not in own_roles and role not in own_roles:
+        needed = "roles with the privileges of the session's role, or of pg_signal_backend, may signal it"
+    else:
+        return
+    action = "terminate process" if terminates else "cancel query"
+    raise BadRequest(f"permission denied to {action}", sqlstate="42501", detail={"more": f"Only {needed}."})

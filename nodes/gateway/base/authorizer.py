@@ -40,6 +40,7 @@ from txstore.protocol.roles import (
     WRITE_ALL,
     AccessSummary,
     RolesVersion,
+    check_signal,
     digest_of,
 )
 from txstore.protocol.visibility import EVERYTHING, NOTHING, Visibility
@@ -97,6 +98,30 @@ class Authorizer:
         """Returns the roles whose privileges the context's current role has, as `Roles.of` does. Raises BadRequest."""
         self._follow()
         return self._roles.of(self._resolve(user, context)[0].role_id)
+
+    def signalling_roles(self, user: int, context: StatementContext) -> frozenset[int]:
+        """Returns the roles with whose rights the context's current role may signal sessions. Raises BadRequest."""
+        self._follow()
+        return self._signalling_roles(self._resolve(user, context)[0])
+
+    def _signalling_roles(self, resolved: StatementContext) -> frozenset[int]:
+        """Returns the roles of which both the current role and the login are members.
+
+        A writer may take any role, which must not give it the right to stop the work of others.
+        """
+        roles = self._roles.of(resolved.role_id)
+        login = resolved.session_role_id
+        return roles if self._is_superuser(login) else roles & self._roles.of(login)
+
+    def _is_superuser(self, role: int) -> bool:
+        return role in self._roles.by_id and self._roles.by_id[role].is_superuser
+
+    def check_termination(self, resolved: StatementContext, role: int) -> None:
+        """Raises BadRequest unless a statement may end the sessions of `role`. `resolved` is from `assign_roles`."""
+        self._follow()
+        login = resolved.session_role_id
+        if login != ADMIN and not (self._is_superuser(login) and resolved.role_id == login):
+            check_signal(self._signalling_roles(resolved), role, self._is_superuser(role), terminates=True)
 
     def visible_roles(self, user: int, context: StatementContext) -> list[int] | None:
         """Returns the roles whose details the statistics views show the context's current role, or None for all.

@@ -53,7 +53,6 @@ from nodes.messages import (
     SpoolRequest,
     SpoolResponse,
 )
-from nodes.sql.ddl.planner import VacatedDatabase
 from nodes.sql.gather.pages import spool_lost
 from nodes.sql.schema import TableDef
 from txstore.errors import NotFound, OutcomeUnknown, StoreError, TxnOutcome, Unavailable
@@ -255,9 +254,9 @@ class SpoolRpc(Rpc):
 
 
 class SessionsRpc(Rpc):
-    """Asks `node` how many SQL sessions it has in a database. It ends with 0 if that node is out of reach.
+    """Asks `node` for the roles of its SQL sessions in a database. It ends with none if that node is out of reach.
 
-    Any other number waits for the next tick, which paces a caller that asks until there are none.
+    Any other answer waits for the next tick, which paces a caller that asks until there are none.
     """
 
     response_type = SessionsResponse
@@ -267,28 +266,29 @@ class SessionsRpc(Rpc):
         host: GatewayHost,
         request_id: int,
         node: int,
-        database: VacatedDatabase,
+        database: str,
+        ended_roles: list[int],
         deadline: int,
         callback: RpcCallback,
     ) -> None:
         self._node = node
-        self._count = 0
-        super().__init__(host, "", SessionsRequest(request_id, database.name, database.is_forced), deadline, callback)
+        self._roles: list[int] = []
+        super().__init__(host, "", SessionsRequest(request_id, database, ended_roles), deadline, callback)
 
     def _send(self) -> None:
         self._sent_at = self._host.now
         self._host.send(self._node, GATEWAY, self._message)
 
     def tick(self) -> None:
-        if self._count or self._host.now >= self._deadline or not self._host.is_connected(self._node):
-            self.end(self._count, None)
+        if self._roles or self._host.now >= self._deadline or not self._host.is_connected(self._node):
+            self.end(self._roles, None)
         elif self._host.now - self._sent_at >= RESEND_TICKS:
             self._send()
 
     def on_response(self, message: SessionsResponse) -> None:
-        self._count = message.count
-        if not message.count:
-            self.end(0, None)
+        self._roles = message.roles
+        if not message.roles:
+            self.end([], None)
 
 
 class TransferLeaderRpc(Rpc):
@@ -649,9 +649,9 @@ class RpcClient:
         """Asks `node` for a page of a result that it keeps in temporary files (see `SpoolRpc`)."""
         self._start(SpoolRpc, (node, page, user), deadline, callback)
 
-    def count_sessions(self, node: int, database: VacatedDatabase, deadline: int, callback: RpcCallback) -> None:
-        """Asks `node` for the number of its SQL sessions in the database (see `SessionsRpc`)."""
-        self._start(SessionsRpc, (node, database), deadline, callback)
+    def sessions(self, node: int, database: str, ended_roles: list[int], deadline: int, callback: RpcCallback) -> None:
+        """Asks `node` for its SQL sessions in the database, and has it end those of some roles (see `SessionsRpc`)."""
+        self._start(SessionsRpc, (node, database, ended_roles), deadline, callback)
 
     def transfer_leader(
         self, group: str, to: int, timeout_ms: int, callback: Callable[[Leadership | StoreError], None]

@@ -8,15 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from msgspec.structs import replace
-
-from nodes.gateway.base.authorizer import denied
+from nodes.gateway.base.authorizer import Authorizer, denied
 from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.sql.databases import database_def, require_database
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.relay import ResetStatements, SignalBackend
-from txstore.protocol.requests import StatementContext
 from txstore.protocol.roles import ADMIN
 
 
@@ -45,10 +42,11 @@ class AdministrationFunctions:
         number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
         await self._user.check_now()
         account = self._user.account
-        has_set_role = self._transactions.settings.context.role not in ("", account.role_name)
+        context = self._transactions.settings.context
+        has_set_role = context.role not in ("", account.role_name)
         is_superuser = account.is_superuser and not has_set_role
         # A superuser needs no catalog, and so can end sessions while the store is unavailable.
-        roles = [] if is_superuser else sorted(await self._signalling_roles())
+        roles = [] if is_superuser else sorted((await self._current_authorizer()).signalling_roles(account.id, context))
         is_found = await self._user.link.call(SignalBackend(number, terminates, roles, is_superuser))
         if not is_found:
             self._warn("WARNING", "01000", f"PID {number} is not a PostgreSQL backend process")
@@ -58,24 +56,13 @@ class AdministrationFunctions:
         return bool(is_found)
 
     async def _reset_statements(self, database: str | None, role_id: int, query_id: int) -> None:
-        if ADMIN not in await self._held_roles(self._transactions.settings.context):
+        authorizer = await self._current_authorizer()
+        if ADMIN not in authorizer.held_roles(self._user.account.id, self._transactions.settings.context):
             raise denied("for function pg_stat_statements_reset")
         catalog = self._transactions.requester.gateway.catalog
         namespace = None if database is None else database_def(require_database(catalog.table, database)).namespace
         await self._user.link.call(ResetStatements(namespace, role_id, query_id))
 
-    async def _signalling_roles(self) -> frozenset[int]:
-        """Returns the roles of which both the current role and the login are members.
-
-        A writer may take any role, which must not give it the right to stop the work of others.
-        """
-        context = self._transactions.settings.context
-        roles = await self._held_roles(context)
-        if context.role and not self._user.account.is_superuser:
-            return roles & await self._held_roles(replace(context, role=""))
-        return roles
-
-    async def _held_roles(self, context: StatementContext) -> frozenset[int]:
+    async def _current_authorizer(self) -> Authorizer:
         await self._transactions.current_catalog()  # a membership may just have been revoked
-        authorizer = self._transactions.requester.gateway.statements.authorizer
-        return authorizer.held_roles(self._user.account.id, context)
+        return self._transactions.requester.gateway.statements.authorizer

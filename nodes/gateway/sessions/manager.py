@@ -30,6 +30,7 @@ from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError
 from txstore.errors import StoreError
 from txstore.protocol import ids, relay
+from txstore.protocol.roles import FIRST_USER
 
 SILENT_MS = 10_000  # or `interactive_idle_ms`, if that is longer
 DISCONNECT_GRACE_MS = 1_000  # a statement may still end for this long after its client has gone
@@ -129,11 +130,15 @@ class SessionManager:
     # -- databases
 
     def _on_sessions_request(self, sender: int, request: SessionsRequest) -> None:
-        """Tells a gateway that drops or renames a database how many sessions this node has in it."""
-        sessions = [session for session in self._sessions() if session.settings.context.database == request.database]
-        for session in sessions if request.terminates else ():
-            session.terminate(relay.ADMIN_COMMAND)
-        self._host.send(sender, GATEWAY, SessionsResponse(request.request_id, len(sessions)))
+        """Tells a gateway that drops or renames a database which sessions this node has in it."""
+        roles: list[int] = []
+        for session in self._sessions():
+            if session.settings.context.database == request.database:
+                role = FIRST_USER + session.user.account.id
+                roles.append(role)
+                if role in request.ended_roles:
+                    session.terminate(relay.ADMIN_COMMAND)
+        self._host.send(sender, GATEWAY, SessionsResponse(request.request_id, roles))
 
     def _end_without_database(self) -> None:
         """Ends the sessions that have begun while their database was being dropped or renamed."""

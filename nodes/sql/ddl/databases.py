@@ -200,7 +200,7 @@ class DatabasePlanner:
     def _vacating(self, plan: DdlPlan) -> DdlPlan:
         """Makes a plan wait for the sessions in its database. A mover ends them, because it has closed that."""
         is_forced = bool(self._command.options.get("force")) or self._request.context.is_mover
-        return replace(plan, vacated=VacatedDatabase(self._command.name, is_forced))
+        return replace(plan, vacated=VacatedDatabase(self._command.name, is_forced, self._request.context))
 
     def _drop(self, old: TableDef) -> DdlPlan:
         if database_def(old).is_template and not restore_of(old.short_name):

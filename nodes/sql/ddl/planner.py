@@ -354,10 +354,14 @@ class Fill(msgspec.Struct, array_like=True):
 
 
 class VacatedDatabase(msgspec.Struct, array_like=True, frozen=True):
-    """A database that must have no SQL sessions before it is dropped or renamed. If it `is_forced`, they are ended."""
+    """A database that must have no SQL sessions before it is dropped or renamed.
+
+    If it `is_forced`, they are ended with the rights of the statement's `context`.
+    """
 
     name: str
     is_forced: bool
+    context: StatementContext
 
 
 class DdlPlan(msgspec.Struct, array_like=True):

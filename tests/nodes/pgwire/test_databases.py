@@ -9,7 +9,7 @@ import pytest
 from psycopg import errors
 
 from tests.nodes.pgwire.sessions import differences
-from tests.support.sql_server import SqlServer
+from tests.support.sql_server import PASSWORD, SqlServer
 
 PATHS = """
 CREATE SCHEMA a; CREATE SCHEMA "B-1"; CREATE TABLE items (id int PRIMARY KEY, v text)
@@ -178,3 +178,25 @@ def test_the_owner_of_a_database_can_be_dropped_right_after_it(server: SqlServer
         admin.execute("ALTER DATABASE left_behind OWNER TO leaving")
         admin.execute("DROP DATABASE left_behind WITH (FORCE)")
         admin.execute("DROP USER leaving")
+
+
+@pytest.mark.parametrize("other", ["guest", "admin"])
+def test_force_needs_the_right_to_end_each_session(server: SqlServer, other: str) -> None:
+    with server.connect() as admin:
+        admin.execute(f"CREATE USER keeper CREATEDB PASSWORD '{PASSWORD}'; CREATE USER guest PASSWORD '{PASSWORD}'")
+        with server.connect("keeper") as keeper:
+            keeper.execute("CREATE DATABASE kept")
+            with server.connect("keeper", dbname="kept") as own, server.connect(other, dbname="kept") as foreign:
+                if other == "admin":
+                    admin.execute("GRANT pg_signal_backend TO keeper")
+                with pytest.raises(errors.InsufficientPrivilege, match="permission denied to terminate process"):
+                    keeper.execute("DROP DATABASE kept WITH (FORCE)")
+                assert [session.execute("SELECT 1").fetchone() for session in (own, foreign)] == [(1,), (1,)]
+                if other == "admin":
+                    foreign.close()
+                else:
+                    admin.execute("GRANT pg_signal_backend TO keeper")
+                keeper.execute("DROP DATABASE kept WITH (FORCE)")
+                with pytest.raises(psycopg.OperationalError):
+                    own.execute("SELECT 1")
+        admin.execute("DROP USER keeper, guest")

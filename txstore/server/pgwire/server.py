@@ -18,11 +18,11 @@ from django.conf import settings
 
 from nodes.hangs import send_heartbeat
 from nodes.pgwire.errors import ClientDisconnected, FatalError
-from txstore.errors import BadRequest, StoreError, Unavailable
+from txstore.errors import StoreError, Unavailable
 from txstore.protocol import relay
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import Account
-from txstore.protocol.roles import FIRST_USER, SIGNAL_BACKEND
+from txstore.protocol.roles import FIRST_USER, check_signal
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
 from txstore.server.config.tls import ServerCertificate
@@ -227,13 +227,5 @@ class PgwireServer:
 
 def _check_signal(request: relay.SignalBackend, role_id: int, is_superuser: bool) -> None:
     """Raises PostgreSQL's error unless the sender may signal a session of this role."""
-    if request.is_superuser:
-        return
-    if is_superuser:
-        needed = "a superuser may signal a superuser"
-    elif {SIGNAL_BACKEND, role_id}.isdisjoint(request.roles):
-        needed = "roles with the privileges of the session's role, or of pg_signal_backend, may signal it"
-    else:
-        return
-    action = "terminate process" if request.terminates else "cancel query"
-    raise BadRequest(f"permission denied to {action}", sqlstate="42501", detail={"more": f"Only {needed}."})
+    if not request.is_superuser:
+        check_signal(request.roles, role_id, is_superuser, request.terminates)

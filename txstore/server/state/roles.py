@@ -54,8 +54,11 @@ def _derive() -> dict[int, Role]:
 
     If two have the same name, a user keeps it before a group, and a group before a built-in role.
     """
-    users = User.objects.order_by("pk").values_list("pk", "username", "is_active")
-    by_id = {FIRST_USER + pk: Role(FIRST_USER + pk, name, may_log_in=is_active) for pk, name, is_active in users}
+    users = User.objects.order_by("pk").values_list("pk", "username", "is_active", "is_superuser")
+    by_id = {
+        FIRST_USER + pk: Role(FIRST_USER + pk, name, may_log_in=is_active, is_superuser=is_superuser)
+        for pk, name, is_active, is_superuser in users
+    }
     by_id |= {
         FIRST_GROUP + group.pk: Role(FIRST_GROUP + group.pk, group.name) for group in Group.objects.order_by("pk")
     }
@@ -73,7 +76,8 @@ def _derive() -> dict[int, Role]:
     # Give each role its final name, and drop its memberships in roles that have been deleted.
     for id, role in by_id.items():
         name = role_name(role.name, id, role.name in names)
-        by_id[id] = Role(id, name, tuple(sorted(ids.intersection(member_of[id]))), role.may_log_in, id in creators)
+        memberships = tuple(sorted(ids.intersection(member_of[id])))
+        by_id[id] = replace(role, name=name, member_of=memberships, may_create_databases=id in creators)
         names.add(name)
     return by_id | {
         role.id: replace(role, name=f"txstore_{role.name}") if role.name in names else role for role in BUILT_IN

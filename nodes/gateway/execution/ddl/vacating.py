@@ -17,24 +17,33 @@ WAIT_TICKS = 5_000 // TICK_MS  # as in PostgreSQL, the sessions get five seconds
 
 
 async def vacate(gateway: Services, database: VacatedDatabase, deadline: int) -> None:
-    """Returns once no node has a session in the database. Raises BadRequest if some stay."""
+    """Returns once no node has a session in the database.
+
+    Raises BadRequest if some stay. As in PostgreSQL, FORCE ends none of them unless it may end them all.
+    """
     host = gateway.host
     until = min(host.now + WAIT_TICKS, deadline)
-    while count := await _count_sessions(gateway, database):
+    ended_roles: list[int] = []
+    while roles := await _session_roles(gateway, database.name, ended_roles):
+        if database.is_forced:
+            ended_roles = sorted(set(roles))
+            for role in ended_roles:
+                gateway.statements.authorizer.check_termination(database.context, role)
         if host.now >= until:
-            sessions = "is 1 other session" if count == 1 else f"are {count} other sessions"
+            sessions = "is 1 other session" if len(roles) == 1 else f"are {len(roles)} other sessions"
             detail = {"more": f"There {sessions} using the database."}
             message = f'database "{database.name}" is being accessed by other users'
             raise BadRequest(message, sqlstate="55006", detail=detail)
 
 
-async def _count_sessions(gateway: Services, database: VacatedDatabase) -> int:
-    answers = list[Future[int]]()
+async def _session_roles(gateway: Services, database: str, ended_roles: list[int]) -> list[int]:
+    """Returns the role of each session in the database, and has the nodes end those of the `ended_roles`."""
+    answers = list[Future[list[int]]]()
     for node in gateway.host.nodes():
-        answer: Future[int] = Future()
+        answer: Future[list[int]] = Future()
         answers.append(answer)
-        gateway.rpc.count_sessions(node, database, gateway.host.now + WAIT_TICKS, answer.resolve)
-    total = 0
+        gateway.rpc.sessions(node, database, ended_roles, gateway.host.now + WAIT_TICKS, answer.resolve)
+    roles: list[int] = []
     for answer in answers:
-        total += await answer
-    return total
+        roles += await answer
+    return roles
