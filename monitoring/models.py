@@ -25,6 +25,7 @@ from monitoring.checks import states
 from monitoring.checks.base import CLUSTER
 from monitoring.checks.rules import ABOUT_OWN_HOST, ADVICE, ALERT_TITLES, TITLES, WATCHDOG
 from txstore.protocol.audit import MAX_TEXT
+from txstore.protocol.namespaces import UNKNOWN_NAMESPACE
 
 # The ids of a host's health events begin at its node's number times this, so an id tells which host has the row.
 IDS_PER_HOST = 10**7
@@ -609,10 +610,11 @@ class StatementUsage(UsageRow):
     JSON has turned the bins of `latencies` into strings, and each of the `slow_calls` into a list.
     """
 
-    KEY_FIELDS = ("text", "database", "application", "role", "is_own")
+    KEY_FIELDS = ("text", "database", "namespace", "application", "role", "is_own")
 
     text = models.TextField()
     database = models.TextField(default="")
+    namespace = models.TextField(default=UNKNOWN_NAMESPACE)
     application = models.TextField(default="")
     role = models.TextField(default="")
     is_own = models.BooleanField(default=False)
@@ -670,10 +672,11 @@ class TableTotals(models.Model):
 class ScanUsage(UsageRow):
     """Counts the calls in a period in which a statement has read many rows of a table that lacks an index."""
 
-    KEY_FIELDS = ("text", "database", "table", "version", "columns", "ddl")
+    KEY_FIELDS = ("text", "database", "namespace", "table", "version", "columns", "ddl")
 
     text = models.TextField()
     database = models.TextField()
+    namespace = models.TextField(default=UNKNOWN_NAMESPACE)
     table = models.TextField()
     version = models.BigIntegerField()
     columns = models.JSONField()  # a list with the index's keys, in their order
@@ -686,10 +689,11 @@ class ScanUsage(UsageRow):
 class LoopUsage(UsageRow):
     """Counts the N+1 loops of one statement in a period."""
 
-    KEY_FIELDS = ("text", "database", "before", "view")
+    KEY_FIELDS = ("text", "database", "namespace", "before", "view")
 
     text = models.TextField()
     database = models.TextField()
+    namespace = models.TextField(default=UNKNOWN_NAMESPACE)
     before = models.TextField()
     view = models.TextField()
     loops = models.BigIntegerField(default=0)

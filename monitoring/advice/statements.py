@@ -60,12 +60,12 @@ def missing_indexes(selection: Selection, version_of: TableVersion, visibility: 
         # A table that has changed may have got the index. If not, its statement soon has scans of the new version.
         if index not in advised and version_of(scan["database"], scan["table"]) == scan["version"]:
             advised.add(index)
-            yield _missing_index(scan, visibility.shows(scan["database"]))
+            yield _missing_index(scan, visibility.shows_namespaces([scan["namespace"]]))
 
 
 def _extends(longer: Figures, scan: Figures) -> bool:
     """Returns whether one index serves both, as for the count and the page of a paginator."""
-    is_same_table = all(longer[name] == scan[name] for name in ("database", "table", "version"))
+    is_same_table = all(longer[name] == scan[name] for name in ("namespace", "table", "version"))
     length = len(scan["columns"])
     return is_same_table and len(longer["columns"]) > length and longer["columns"][:length] == scan["columns"]
 
@@ -98,7 +98,7 @@ def loops(selection: Selection, visibility: Visibility) -> Iterator[Advice]:
         stored = Selection(selection.interval, database=loop["database"], text=loop["text"]).rows()
         all_calls = stored.aggregate(total=Sum("calls"))["total"]
         if all_calls and loop["calls"] >= MIN_LOOP_SHARE * all_calls:
-            yield _loop(loop, visibility.shows(loop["database"]))
+            yield _loop(loop, visibility.shows_namespaces([loop["namespace"]]))
 
 
 def _loop(loop: Figures, may_read: bool) -> Advice:

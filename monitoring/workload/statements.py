@@ -46,7 +46,7 @@ class Selection:
         rows = StatementUsage.objects.filter(span_s=span_s, at__gte=since, at__lt=until)
         rows = rows.filter(**{name: value for name, value in wanted.items() if value is not None})
         if self.visibility.databases is not None:
-            rows = rows.filter(database__in=self.visibility.databases)
+            rows = rows.filter(namespace__in=self.visibility.databases.values())
         return rows if self.with_own else rows.filter(is_own=False)
 
     def names(self, column: str) -> list[str]:

@@ -520,6 +520,7 @@ class Binder:
         )
         bound.text = plan.text
         bound.generic_text = plan.generic_text
+        bound.namespace = plan.namespace
         bound.is_explained = plan.is_explained
         bound.catalog = plan.catalog
         if plan.absent:
@@ -579,6 +580,7 @@ class Binder:
         )
         bound.text = plan.text
         bound.generic_text = plan.generic_text
+        bound.namespace = plan.namespace
         # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
         bound.catalog = 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters

@@ -19,6 +19,7 @@ import msgspec
 from nodes.sql.schema import TEXT, ForeignKeyDef, Fragment, LockMode, RowLocks, SequenceState, TableDef, WaitPolicy
 from txstore.errors import ErrorInfo
 from txstore.protocol.effects import Effect
+from txstore.protocol.namespaces import UNKNOWN_NAMESPACE
 from txstore.protocol.requests import (
     DEFAULT_CONTEXT,
     DEFAULT_TIMES,
@@ -480,6 +481,7 @@ class Plan(msgspec.Struct, array_like=True):
     denial: ErrorInfo | None = None  # its role lacks a privilege, so it can be described, but running it raises this
     wanted_indexes: tuple[WantedIndex, ...] = ()
     generic_text: str = ""  # for pg_stat_statements
+    namespace: str = UNKNOWN_NAMESPACE  # identifies its database in the statistics, whatever name that gets later
 
 
 # -- bound statements
@@ -567,6 +569,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
     granting_ids: tuple[int, ...] = ()  # the ids of the entries in `Plan.grants`
     generic_text: str = ""  # see `Plan`
+    namespace: str = UNKNOWN_NAMESPACE  # see `Plan`
     # The statistics count it under these four. They are those of its `Statement`.
     database: str = ""
     role_id: int = 0

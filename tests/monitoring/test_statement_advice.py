@@ -14,7 +14,7 @@ from monitoring.advice import statements
 from monitoring.advice.base import Advice
 from monitoring.workload import usage
 from monitoring.workload.statements import Selection
-from txstore.protocol.visibility import EVERYTHING, NOTHING
+from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.protocol.workload import LoopCounts, ScanCounts, StatementCounts, StatisticsPeriod, Workload
 
 pytestmark = pytest.mark.django_db
@@ -33,7 +33,7 @@ def advise(
     now = timezone.now()
     usage.copy(cluster, now)
     selection = Selection(usage.Interval.covering(now - timedelta(minutes=5), now + timedelta(minutes=1)), **selected)
-    visibility = EVERYTHING if may_read else NOTHING
+    visibility = EVERYTHING if may_read else Visibility({"db": "@db#2/"})  # a later database has got the name
     indexes = statements.missing_indexes(selection, lambda database, table: VERSION, visibility)
     return [*indexes, *statements.loops(selection, visibility)]
 

@@ -15,6 +15,7 @@ from monitoring.models import KeyUsage, StatementUsage
 from monitoring.templatetags.figures import brief_sql
 from monitoring.workload import running, statements, usage
 from txstore.protocol import ids
+from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import (
     ActiveRequest,
     KeyCounts,
@@ -148,6 +149,17 @@ def test_the_read_of_a_join_stands_above_the_read_that_feeds_it() -> None:
     lines = ["Read a, scan", "Read b, scan", "Read c, by key (id), for the rows of a", "The gateway evaluates"]
     (root,) = statements.plan_tree("\n".join(lines))
     assert [(step.text, len(step.inputs)) for step in root.inputs] == [(lines[1], 0), (lines[2], 1)]
+
+
+def test_a_database_with_the_name_of_an_earlier_one_does_not_show_its_statements() -> None:
+    counts = [
+        StatementCounts(text, database="shop", namespace=f"@shop#{id}/") for id, text in enumerate(["old", "new"])
+    ]
+    usage.copy(cluster_with(*counts), timezone.now())
+    interval = usage.Interval.covering(timezone.now() - DAY, timezone.now())
+    for databases, texts in (({"shop": "@shop#1/"}, ["new"]), ({"renamed": "@shop#0/"}, ["old"])):
+        selection = statements.Selection(interval, visibility=Visibility(databases))
+        assert [row["text"] for row in statements.totals(selection)] == texts
 
 
 def test_other_staff_cannot_guess_texts_or_names_by_searching(client: Client) -> None:

@@ -13,6 +13,7 @@ from django_celery_beat.models import PeriodicTask
 from tests.releases import RELEASES, unpack
 from tests.support.lint import ROOT
 from tests.support.waiting import TIMEOUT_S
+from txstore.protocol.namespaces import BUILT_IN, UNKNOWN_NAMESPACE
 from txstore.server.config.data_dir import DataDir
 
 
@@ -42,6 +43,19 @@ def test_a_database_keeps_its_tasks_and_gets_the_new_ones(data_dir: DataDir) -> 
     assert before <= after
     assert sorted(name for _, name, _ in after) == sorted(PeriodicTask.objects.values_list("name", flat=True))
     assert {("0001_squashed_0017",), ("0001_squashed_0008",)} <= recorded, "worker and beat wait for these names"
+
+
+@pytest.mark.parametrize("data_dir", ["0.5.0"], indirect=True)
+def test_stored_statements_are_tied_only_to_a_database_that_cannot_have_lost_its_name(data_dir: DataDir) -> None:
+    insert = """INSERT INTO monitoring_statementusage (span_s, at, text, database, application, role, is_own, calls,
+            rows, aborts, total_s, longest_s, lock_wait_s, plan, rows_read, latencies, slow_calls)
+        VALUES (60, '2026-01-02 03:04:00', 'old', ?, '', '', 0, 1, 0, 0, 0, 0, 0, '', 0, '{}', '[]')"""
+    with closing(sqlite3.connect(data_dir.database_file, isolation_level=None)) as database:
+        database.executemany(insert, [("txstore",), ("postgres",), ("shop",)])
+        prepared = manage(data_dir, "prepare")
+        assert prepared.returncode == 0, prepared.stderr
+        stored = dict(database.execute("SELECT database, namespace FROM monitoring_statementusage WHERE text = 'old'"))
+    assert stored == {"txstore": "", "postgres": BUILT_IN["postgres"], "shop": UNKNOWN_NAMESPACE}
 
 
 def test_the_audit_log_and_the_alerts_of_0_4_0_stay_and_are_to_be_shared(data_dir: DataDir) -> None:

@@ -23,6 +23,7 @@ import re
 
 DEFAULT_DATABASE = "txstore"
 DATABASE_PREFIX = "@/"
+UNKNOWN_NAMESPACE = DATABASE_PREFIX  # no database has it
 BUILT_IN = {DEFAULT_DATABASE: "", **{name: f"@{name}#0/" for name in ("postgres", "template0", "template1")}}
 """Maps the databases that every cluster has to their namespaces. They get an entry when they are first altered."""
 

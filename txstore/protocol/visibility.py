@@ -27,6 +27,7 @@ class Visibility(msgspec.Struct, array_like=True, frozen=True):
         return self.databases is None
 
     def shows(self, database: str) -> bool:
+        """Returns whether the database that has this name now is visible. Records of the past need its namespace."""
         return self.databases is None or database in self.databases
 
     def shows_namespaces(self, namespaces: Iterable[str]) -> bool:
@@ -56,10 +57,10 @@ class Visibility(msgspec.Struct, array_like=True, frozen=True):
     def _limit_period(self, period: StatisticsPeriod) -> StatisticsPeriod:
         return replace(
             period,
-            statements=[counts for counts in period.statements if self.shows(counts.database)],
+            statements=[counts for counts in period.statements if self.shows_namespaces([counts.namespace])],
             keys=[counts for counts in period.keys if self.shows_namespaces([namespace_of(counts.table)])],
-            scans=[counts for counts in period.scans if self.shows(counts.database)],
-            loops=[counts for counts in period.loops if self.shows(counts.database)],
+            scans=[counts for counts in period.scans if self.shows_namespaces([counts.namespace])],
+            loops=[counts for counts in period.loops if self.shows_namespaces([counts.namespace])],
         )
 
 

@@ -13,6 +13,7 @@ from math import log2
 import msgspec
 
 from txstore.protocol import ids
+from txstore.protocol.namespaces import UNKNOWN_NAMESPACE
 from txstore.protocol.totals import NodeTotals
 
 COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
@@ -127,6 +128,7 @@ class StatementCounts(msgspec.Struct, array_like=True):
     rows_read: int = 0  # the rows and index entries that it has looked at
     latencies: dict[int, int] = {}  # see `latency_bin`
     slow_calls: list[SlowCall] = []  # a period has only that of `longest_s`
+    namespace: str = UNKNOWN_NAMESPACE  # identifies the database, whose name may pass to another one
 
 
 class ShardCounts(msgspec.Struct, array_like=True):
@@ -178,6 +180,7 @@ class ScanCounts(msgspec.Struct, array_like=True):
     calls: int = 0
     rows: int = 0
     rows_read: int = 0
+    namespace: str = UNKNOWN_NAMESPACE  # see `StatementCounts`
 
 
 class LoopCounts(msgspec.Struct, array_like=True):
@@ -193,6 +196,7 @@ class LoopCounts(msgspec.Struct, array_like=True):
     loops: int = 0
     calls: int = 0
     total_s: float = 0.0
+    namespace: str = UNKNOWN_NAMESPACE  # see `StatementCounts`
 
 
 class StatisticsPeriod(msgspec.Struct, array_like=True):

@@ -15,7 +15,7 @@ from nodes.sql.feed import Lineage
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol import temporary
-from txstore.protocol.namespaces import DATABASE_PREFIX, namespace_of
+from txstore.protocol.namespaces import UNKNOWN_NAMESPACE, namespace_of
 
 VersionCallback = Callable[[None, StoreError | None], None]  # it has the arguments of `Future.resolve`
 
@@ -83,7 +83,7 @@ class Catalog:
     def namespace_for(self, database: str) -> str:
         """Returns the namespace of the database with this name. If there is none, no database has the result."""
         entry = find_database(self.table, database)
-        return DATABASE_PREFIX if entry is None else database_def(entry).namespace
+        return UNKNOWN_NAMESPACE if entry is None else database_def(entry).namespace
 
     def had_any(self, names: tuple[str, ...], ts: int) -> bool:
         """Returns whether an entry had one of these names at the timestamp `ts`."""

@@ -46,12 +46,14 @@ class Series:
 
     __slots__ = (
         "begun_at", "called_at", "calls", "comment", "database", "gap", "is_in_parent_txn", "is_regular", "kind",
-        "last_rows", "parent", "parent_is_insert", "parent_rows", "position", "rows", "text", "total_s", "txn",
+        "last_rows", "namespace", "parent", "parent_is_insert", "parent_rows", "position", "rows", "text", "total_s",
+        "txn",
     )  # fmt: skip
 
     def __init__(self, bound: BoundStatement, txn: str, parent: Series | None, now: int) -> None:
         self.text = bound.text
         self.database = bound.database
+        self.namespace = bound.namespace
         self.kind = bound.kind
         self.begun_at = now
         self.called_at = now
@@ -188,4 +190,6 @@ class LoopFinder:
         tags = tags_of(series.comment)
         view = (tags.get("controller") or tags.get("route", "")).replace("\0", "")[:VIEW_CHARACTERS]
         before = series.parent if is_explained else ""
-        self._on_loop(LoopCounts(series.text, series.database, before, view, 1, series.calls, series.total_s))
+        self._on_loop(
+            LoopCounts(series.text, series.database, before, view, 1, series.calls, series.total_s, series.namespace)
+        )

@@ -60,7 +60,7 @@ KEYS_REPORTED = 20
 KEY_BYTES = 200  # longer keys are not counted
 MAX_SAMPLED_LOCKS = 8  # only the keys of a fragment's first locks are counted
 
-StatementKey = tuple[str, str, str, int, int, bool]  # text, database, application, role id, user, `is_internal`
+StatementKey = tuple[str, str, str, int, int, bool]  # text, namespace, application, role id, user, `is_internal`
 TextKey = tuple[str, str, int, int, bool]  # the same without the application
 _OTHERS: StatementKey = (OTHER_STATEMENTS, "", "", 0, 0, False)
 
@@ -96,8 +96,8 @@ class StatementStatistics:
         self._texts_of_user: Counter[int] = Counter()
         self._shards: dict[tuple[int, int], list[int]] = {}  # [reads, writes], by table id and shard number
         self._keys: dict[Resource, int] = {}
-        self._scans: dict[tuple[str, str, str, int], ScanCounts] = {}  # by text, database, DDL and version
-        self._loops: dict[tuple[str, str, str, str], LoopCounts] = {}  # by text, database, parent and view
+        self._scans: dict[tuple[str, str, str, int], ScanCounts] = {}  # by text, namespace, DDL and version
+        self._loops: dict[tuple[str, str, str, str], LoopCounts] = {}  # by text, namespace, parent and view
         self._suspects_of_user: Counter[int] = Counter()
         self._known_matches: dict[tuple[str, int], int] = {}  # of the last call that told, by text and table id
         self._now = 0  # the last tick
@@ -170,10 +170,16 @@ class StatementStatistics:
                 continue
             if (matches := self._matches(bound, wanted)) is None:
                 continue
-            key = (bound.text, bound.database, wanted.ddl, wanted.version)
+            key = (bound.text, bound.namespace, wanted.ddl, wanted.version)
             if key not in self._scans and self._admit_suspect(user):
                 self._scans[key] = ScanCounts(
-                    bound.text, bound.database, wanted.table, wanted.version, wanted.columns, wanted.ddl
+                    bound.text,
+                    bound.database,
+                    wanted.table,
+                    wanted.version,
+                    wanted.columns,
+                    wanted.ddl,
+                    namespace=bound.namespace,
                 )
             if (counts := self._scans.get(key)) is not None:
                 counts.calls += 1
@@ -197,7 +203,7 @@ class StatementStatistics:
 
     def record_loop(self, user: int, loop: LoopCounts) -> None:
         """Counts a loop that a session of this user has ended."""
-        key = (loop.text, loop.database, loop.before, loop.view)
+        key = (loop.text, loop.namespace, loop.before, loop.view)
         if (counts := self._loops.get(key)) is not None:
             counts.loops += loop.loops
             counts.calls += loop.calls
@@ -265,11 +271,11 @@ class StatementStatistics:
         """
         if bound.description is not None or bound.reserved_table.startswith(SYSTEM_PREFIX):
             return None
-        key = (bound.text, bound.database, bound.application, bound.role_id, user, bound.is_internal)
+        key = (bound.text, bound.namespace, bound.application, bound.role_id, user, bound.is_internal)
         counts = self._statements.get(key)
         if counts is not None:
             return counts
-        text_key = (bound.text, bound.database, bound.role_id, user, bound.is_internal)
+        text_key = (bound.text, bound.namespace, bound.role_id, user, bound.is_internal)
         first = self._first_of_text.get(text_key)
         if first is None:
             self._texts_of_user[user] += 1
@@ -283,6 +289,7 @@ class StatementStatistics:
         role = self._role_name(bound.role_id)
         is_own = self._is_own(bound, user)
         counts = StatementCounts(bound.text, database=bound.database, application=application, role=role, is_own=is_own)
+        counts.namespace = bound.namespace
         self._statements[key] = counts
         if first is None:
             self._first_of_text[text_key] = counts

@@ -43,7 +43,7 @@ class CumulativeCounters:
     def record_run(self, bound: BoundStatement, seconds: float, rows_read: int) -> None:
         """Counts a statement that has succeeded."""
         database = self._database(bound.database)
-        if database is None:
+        if database is None or database.namespace != bound.namespace:  # the name has passed to another one meanwhile
             return
         database.active_time += seconds * 1_000
         database.tup_returned += rows_read

@@ -127,6 +127,9 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
             plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
             numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
             plan.generic_text = generic_text(numbered)
+        entry = database.entries.database
+        plan.database = [(entry.name, entry.id, entry.version)]
+        plan.namespace = database.entries.namespace
         _deny_if_closed(database, plan)
         return plan
     finally:
@@ -289,13 +292,12 @@ def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Nod
 
 
 def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str], query: Node) -> None:
-    """Records what could change the meaning of the statement's names: a new entry that would hide another, a new
-    overload of a function that it calls, or a change of its database.
+    """Records what could change the meaning of the statement's names: a new entry that would hide another, or a
+    new overload of a function that it calls.
     """
     plan.absent = entries.absent_names(identifiers)
     if any(node[""] in _CALLS and node["location"] != "-1" for node in tree.walk(query)):
         plan.absent += (entries.next_overload_marker,)
-    plan.database = [(entries.database.name, entries.database.id, entries.database.version)]
     if identifiers & {"current_schema", "current_schemas"}:
         plan.catalog = entries.version
 

@@ -34,7 +34,7 @@ def new_statistics() -> StatementStatistics:
 
 def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1, **fields: Any) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
-    bound = BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text, **fields)
+    bound = BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text, namespace="", **fields)
     statistics.record_run([bound], user, "t1", 0.5, is_failed=False, loops=None)
 
 

@@ -183,7 +183,8 @@ def test_the_owner_of_a_database_can_be_dropped_right_after_it(server: SqlServer
 @pytest.mark.parametrize("other", ["guest", "admin"])
 def test_force_needs_the_right_to_end_each_session(server: SqlServer, other: str) -> None:
     with server.connect() as admin:
-        admin.execute(f"CREATE USER keeper CREATEDB PASSWORD '{PASSWORD}'; CREATE USER guest PASSWORD '{PASSWORD}'")
+        admin.execute(f"CREATE USER keeper CREATEDB PASSWORD '{PASSWORD}'")
+        admin.execute(f"CREATE USER guest PASSWORD '{PASSWORD}'")
         with server.connect("keeper") as keeper:
             keeper.execute("CREATE DATABASE kept")
             with server.connect("keeper", dbname="kept") as own, server.connect(other, dbname="kept") as foreign:

@@ -157,7 +157,7 @@ def _database_row(name: str, namespace: str, totals: ClusterTotals) -> Row:
 
 def _statement_row(totals: StatementTotals, database: str, question: ReadClusterRows) -> Row:
     roles = question.visible_roles
-    is_visible = (roles is None or totals.role_id in roles) and question.visibility.shows(database)
+    is_visible = (roles is None or totals.role_id in roles) and question.visibility.shows_namespaces([totals.namespace])
     mean_s = totals.total_s / totals.calls
     return {
         "userid": totals.role_id,
