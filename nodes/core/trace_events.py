@@ -50,7 +50,7 @@ DETAILS: dict[TraceEvent, tuple[str, ...]] = {
     TraceEvent.VOTED: (),
     TraceEvent.REFUSED: ("cause", "winner"),
     TraceEvent.WOUNDED: ("winner",),
-    TraceEvent.DEADLOCK: ("waiter", "behind", "lock", "statement"),
+    TraceEvent.DEADLOCK: ("waiter", "behind", "lock", "statement", "namespaces"),  # the last one is for redaction.py
     TraceEvent.DECISION_REQUESTED: ("to_node",),
     TraceEvent.DECIDED: ("commit", "commit_ts", "reason"),
     TraceEvent.STEP_DONE: ("step",),

@@ -23,6 +23,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from txstore.protocol import ids
+from txstore.protocol.namespaces import namespace_of
 
 MAX_CLAIMS = 200  # limits the claims that one client holds, and those that it waits for
 MAX_NAME_CHARACTERS = 100  # longer names of locks and claims are cut
@@ -116,10 +117,12 @@ class DeadlockHandler:
     def _trace(self, victim: bytes, cycle: list[WaitEdge]) -> None:
         """Adds this gateway's members of the cycle to the victim's trace.
 
-        Only its own gateway knows a member's statement.
+        Only its own gateway knows a member's statement. The event also has the namespaces of the databases that it
+        quotes, which need not be the victim's.
         """
         for edge in cycle:
             if ids.node_of(edge.waiter) == self._host.node:
+                namespaces: list[str] = []
                 if edge.kind == WaitKind.NAMED_LOCK:
                     lock = describe_named_lock(edge.key)
                     statement = ""
@@ -127,7 +130,10 @@ class DeadlockHandler:
                     table = self._gateway.catalog.table_of(abs(edge.table))  # it may be a `definition_id`
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))
                     statement = self._statement_of(edge.waiter)
-                detail = edge.waiter, edge.blocker, lock, statement
+                    namespaces = [bound.namespace for bound in self._gateway.statistics.current.get(edge.waiter, [])]
+                    if table is not None:
+                        namespaces.append(namespace_of(table.name))
+                detail = edge.waiter, edge.blocker, lock, statement, namespaces
                 self._host.trace.add_event(TraceEvent.DEADLOCK, victim, "", detail)
 
     def _statement_of(self, txn: bytes) -> str:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from txstore.errors import Forbidden
 from txstore.protocol import ids
-from txstore.protocol.requests import Trace, TxnState, TxnStatus, TxnSummaryPage
+from txstore.protocol.requests import Trace, TraceStep, TxnState, TxnStatus, TxnSummaryPage
 from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import Workload, owner_of
 
@@ -21,6 +21,8 @@ _QUOTING_DETAILS = ("reason", "error", "lock", "statement")  # of a step
 
 def redacted(report: Any, user: int, visibility: Visibility) -> Any:
     """Returns what the user may see of a report, which may also be a StoreError."""
+    if isinstance(report, Trace):
+        report = replace(report, steps=[_step(step, visibility) for step in report.steps])
     if visibility.is_unlimited:
         return report
     match report:
@@ -49,8 +51,17 @@ def _trace(trace: Trace, user: int, visibility: Visibility) -> Trace | Forbidden
         return Forbidden("the transaction ran in a database that this user may not connect to", transaction=trace.id)
     if owner_of(trace.id) == user:
         return trace
-    steps = [
-        replace(step, detail={name: "" if name in _QUOTING_DETAILS else value for name, value in step.detail.items()})
-        for step in trace.steps
-    ]
+    steps = [_without_quotes(step) for step in trace.steps]
     return replace(trace, status=trace.status and _status(trace.status, user), steps=steps)
+
+
+def _step(step: TraceStep, visibility: Visibility) -> TraceStep:
+    """Applies and removes the `namespaces` of a step that quotes another transaction, as that of a deadlock does."""
+    detail = dict(step.detail)
+    is_visible = visibility.shows_namespaces(detail.pop("namespaces", ()))
+    step = replace(step, detail=detail)
+    return step if is_visible else _without_quotes(step)
+
+
+def _without_quotes(step: TraceStep) -> TraceStep:
+    return replace(step, detail={name: "" if name in _QUOTING_DETAILS else text for name, text in step.detail.items()})

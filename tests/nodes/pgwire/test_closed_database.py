@@ -6,6 +6,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
+import psycopg
 import pytest
 
 from tests.support.admin import AdminClient
@@ -117,7 +118,44 @@ def test_no_report_shows_a_closed_database_to_a_reader(server, connection, web):
     connection.execute("DROP DATABASE vault WITH (FORCE)")
     connection.execute("CREATE DATABASE vault")
     assert not secrets_in(rest("transactions?limit=200"))
+    with server.cluster.client() as cluster:
+        assert secrets_in(all_periods(cluster))
+        assert not secrets_in(all_periods(cluster.on_behalf_of(user)))
     connection.execute("DROP DATABASE vault WITH (FORCE)")
+
+
+def test_the_trace_of_a_deadlock_shows_no_member_of_a_closed_database(server, connection):
+    connection.execute("CREATE USER dora IN ROLE readers")
+    connection.execute("CREATE DATABASE safe")
+    connection.execute("REVOKE ALL ON DATABASE safe FROM PUBLIC")
+    user = connection.execute("SELECT 'dora'::regrole::oid").fetchone()[0] - FIRST_USER
+    with (
+        ThreadPoolExecutor(2) as pool,
+        server.connect(dbname="safe") as victim,
+        server.connect(dbname="safe") as row_holder,
+        server.connect(dbname="safe") as row_waiter,
+        server.cluster.client() as cluster,
+    ):
+        victim.execute("CREATE TABLE keys (id text PRIMARY KEY, secret_column text)")
+        victim.execute("INSERT INTO keys VALUES ('secret_key')")
+        update = "UPDATE keys SET secret_column = '' WHERE id = 'secret_key'"
+        victim.execute("SELECT pg_advisory_lock(1)")
+        row_waiter.execute("SELECT pg_advisory_lock(2)")
+        row_holder.execute(f"BEGIN; {update}")
+        waits = [pool.submit(row_holder.execute, "SELECT pg_advisory_lock(1); ROLLBACK")]
+        waits.append(pool.submit(row_waiter.execute, update))
+        eventually(lambda: any(locks.blocker for locks in cluster.running().locks), "the waiter")
+        # This wait has a transaction of its own, which belongs to no database.
+        with pytest.raises(psycopg.errors.DeadlockDetected):
+            victim.execute("SELECT pg_advisory_lock(2)")
+        victim.close()
+        assert all(wait.result() for wait in waits)
+        (id,) = [txn.id for txn in cluster.transactions().transactions if "deadlock" in txn.cause]
+        eventually(lambda: secrets_in(cluster.trace(id)) == {"secret_key", "secret_column"})
+        assert not secrets_in(cluster.on_behalf_of(user).trace(id))
+        connection.execute("GRANT CONNECT ON DATABASE safe TO dora")
+        eventually(lambda: secrets_in(cluster.on_behalf_of(user).trace(id)))
+    connection.execute("DROP DATABASE safe WITH (FORCE)")
 
 
 @pytest.mark.long
