@@ -221,11 +221,13 @@ class FeedServer:
         table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
         lifetimes = self._catalog.lineage.since(table, position)
-        unreadable = gateway.statements.authorizer.unreadable_spans(lifetimes, request, position.ts)
+        unreadable, privileges_ts = gateway.statements.authorizer.feed_history(lifetimes, request, position.ts)
         # A position within a commit has a key, so a forged one could search for the keys of that commit.
         feed.refuse_unreadable(unreadable, position.ts, position.ts + bool(position.phase))
         columns = streams[0].columns if streams else feed.columns_of(table)
-        merge = MergeChanges(table.id, columns, [], ts, request.limit, unreadable=unreadable)
+        merge = MergeChanges(
+            table.id, columns, [], ts, request.limit, unreadable=unreadable, privileges_ts=privileges_ts
+        )
         for count, stream in enumerate(streams):
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES
             # The page cannot end before a stream of UPSERTS, because the merge joins them with the DELETES before.

@@ -31,7 +31,7 @@ PAGE_BYTES = 2 << 20
 type Span = tuple[int, int]  # the timestamps from the first one on, and below the second
 
 _POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab])_([A-Za-z0-9_-]+))?", re.ASCII)
-_decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
+_decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool, int]).decode
 _decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
 
 
@@ -83,7 +83,7 @@ def after_empty(page: msgspec.Raw) -> FeedPosition | None:
 
     The gateway skips such pages, like the one at the end of a replaced table.
     """
-    _, changes, _, position, has_more = _decode_page(page)
+    _, changes, _, position, has_more, _ = _decode_page(page)
     # MessagePack encodes an empty list in one byte.
     return read_position(position) if has_more and memoryview(changes).nbytes == 1 else None
 
@@ -265,7 +265,7 @@ def _order(change: _RawChange) -> _Order:
 class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     """Turns the answers of all shards, which have read up to the snapshot `ts`, into an encoded `Changes`. The first
     stream that was not read begins at the position `unread`. During the `unreadable` spans, the client's role lacked
-    the privileges for the feed."""
+    the privileges for the feed. `privileges_ts` is passed on to the page."""
 
     result_type: ClassVar[Any] = msgspec.Raw
 
@@ -276,6 +276,7 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
     limit: int
     unread: FeedPosition | None = None
     unreadable: list[Span] = []
+    privileges_ts: int = 0
 
     @property
     def size(self) -> int:
@@ -301,7 +302,7 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
             # All selected changes belong to a transaction that has more, so the position lies within its commit.
             last = self.responses[selected[-1].source]
             end = FeedPosition(next_ts - 1, last.table, last.phase, selected[-1].key)
-        page = Changes(self.columns, self._paired(selected), end.ts, end.text, next_ts > 0)
+        page = Changes(self.columns, self._paired(selected), end.ts, end.text, next_ts > 0, self.privileges_ts)
         return msgspec.Raw(msgspec.msgpack.encode(page))
 
     def _first_changes(self) -> tuple[list[_RawChange], int]:

@@ -29,13 +29,18 @@ class RowChange(msgspec.Struct, array_like=True):
 
 class Changes(msgspec.Struct, array_like=True):
     """Holds one page of a table's changes, in commit order. The next page begins at `position`, and it is ready if this
-    one `has_more`. All later pages have only commits above the timestamp `resolved`."""
+    one `has_more`. All later pages have only commits above the timestamp `resolved`.
+
+    `privileges_ts` is the time of the last change of anything that decides who may read the table. It is 0 in a page
+    that ends where it begins.
+    """
 
     columns: list[Column]
     changes: list[RowChange]
     resolved: int
     position: str
     has_more: bool = False
+    privileges_ts: int = 0
 
 
 def page_to_json(page: Changes) -> dict[str, Any]:

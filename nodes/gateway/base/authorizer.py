@@ -253,14 +253,15 @@ class Authorizer:
         if (entry := _keeps_from_feed(self._roles, role, table, database, self._catalog.table)) is not None:
             raise denied(f"for {entry.kind} {entry.short_name or entry.name}")
 
-    def unreadable_spans(self, tables: list[TableLifetime], request: ChangesRequest, ts: int) -> list[Span]:
-        """Returns the spans of time from `ts` on during which the user could not read a table's feed.
+    def feed_history(self, tables: list[TableLifetime], request: ChangesRequest, ts: int) -> tuple[list[Span], int]:
+        """Returns the spans of time from `ts` on during which the user could not read a table's feed, and the timestamp
+        of the last change of the entries that decide this.
 
         `tables` has the entries that have held its rows since then (`Lineage.since`). Raises SnapshotTooOld.
         """
         role = self._login(request.user, request.role_id)
         if role == ADMIN:
-            return []
+            return [], 0
         catalog = self._catalog
         database = require_database(catalog.table, request.database)
         table_ids = [lifetime.table.id for lifetime in tables]
@@ -280,7 +281,7 @@ class Authorizer:
             then = by_id.get(database.id) or replace(database, privileges=NO_GRANTS)
             if table is None or not roles.exists(role) or _keeps_from_feed(roles, role, table, then, by_name.get):
                 spans.append((start, end))
-        return spans
+        return spans, max([definition.begin for definition in definitions], default=0)
 
     def roles_version(self) -> RolesVersion:
         """Returns the version and the digest of this node's list of roles."""

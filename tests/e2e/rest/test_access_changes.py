@@ -6,7 +6,9 @@ import html
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from uuid import uuid4
 
+import httpx
 import psycopg
 import pytest
 
@@ -457,7 +459,7 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-def test_an_open_transaction_and_a_stream_end_with_the_access(loss, shell, web, superuser):
+def test_an_open_transaction_a_lease_and_a_stream_end_with_the_access(loss, shell, web, superuser):
     name = f"loses_{loss.replace('-', '_')}"
     superuser.execute(f"CREATE TABLE {name} (id int PRIMARY KEY)")
     new_user(shell, name, ["writers"])
@@ -465,6 +467,7 @@ def test_an_open_transaction_and_a_stream_end_with_the_access(loss, shell, web, 
     api = ApiClient(web.address, token)
     id = post(api, PATH, mode="interactive").body["id"]
     assert post(api, f"{PATH}/{id}/statements", statements=[{"sql": f"INSERT INTO {name} VALUES (1)"}]).status == 200
+    assert post(api, "/api/v1/locks", name=name, ttl_ms=86_400_000).status == 201
     streaming = {"Accept": "text/event-stream"}
     with (
         http_client(web.address, token) as http,
@@ -476,6 +479,69 @@ def test_an_open_transaction_and_a_stream_end_with_the_access(loss, shell, web, 
         superuser.execute(f"INSERT INTO {name} VALUES (1)")  # this waits for the transaction's lock
         assert "event: error" in list(lines)
     assert "fence" in ApiClient(web.address, web.token).txn_status(id).body["reason"]  # and not the idle timeout
+    assert post(ApiClient(web.address, web.token), "/api/v1/locks", name=name, wait_ms=60_000).status == 201
+
+
+def test_a_lease_belongs_to_the_token_that_has_renewed_it_last(shell, web):
+    new_user(shell, "lou", ["writers"])
+    new_user(shell, "max", ["writers"])
+    old, new, stranger = (new_token(shell, web, name) for name in ("lou", "lou", "max"))
+    kept, lost = (post(old, "/api/v1/locks", name=name, ttl_ms=600_000).body["id"] for name in ("kept", "lost"))
+    assert post(new, f"/api/v1/locks/{kept}/renew", ttl_ms=600_000).status == 204
+    assert post(stranger, f"/api/v1/locks/{lost}/renew").status == 409
+    shell("AuthToken.objects.filter(user__username='lou').earliest('created').delete(); None")
+    eventually(lambda: not new.request("GET", "/api/v1/locks?name=lost").body["results"])
+    assert post(new, f"/api/v1/locks/{kept}/renew").status == 204
+
+
+@pytest.mark.parametrize("loss", ["password", "log-in", "log-out"])
+def test_a_statement_of_the_console_ends_with_its_session(loss, cluster, shell, web, superuser):
+    name = f"console_{loss.replace('-', '_')}"
+    superuser.execute(f"CREATE TABLE {name} (id int PRIMARY KEY)")
+    new_user(shell, name, ["writers"])
+    browser = browser_of(web, name)
+    sql = f"INSERT INTO {name} VALUES (1)"
+    with ThreadPoolExecutor() as pool, cluster.operator() as operator, superuser.transaction(force_rollback=True):
+
+        def is_running():
+            return any(f"INSERT INTO {name}" in str(each.statements) for each in operator.running().running)
+
+        superuser.execute(f"LOCK TABLE {name}")
+        waiting = pool.submit(browser.post, "/admin/console/", {"sql": sql, "nonce": uuid4()})
+        eventually(is_running)
+        if loss == "log-out":
+            browser.submit("/admin/password_change/", "/admin/logout/", {})
+        else:
+            shell(LOSSES[loss])
+        with pytest.raises(httpx.HTTPStatusError) as stopped:
+            waiting.result()
+        assert "has lost its session" in stopped.value.response.text
+        eventually(lambda: not is_running())
+    assert superuser.execute(f"TABLE {name}").fetchall() == []
+
+
+def test_a_shared_stream_has_no_change_from_between_a_revoke_and_a_grant(shell, web, sql, superuser):
+    new_user(shell, "ned", ["readers"])
+    token = shell("AuthToken.objects.create(user)[1]")
+    superuser.execute("CREATE DATABASE news")
+    request = {"method": "GET", "url": "/api/v1/changes/items?dbname=news", "headers": {"Accept": "text/event-stream"}}
+    with sql.connect(dbname="news") as writer:
+        writer.execute("CREATE TABLE items (id int PRIMARY KEY)")
+        with (
+            http_client(web.address, web.token) as first,
+            first.stream(**request),
+            http_client(web.address, token) as ned,
+            ned.stream(**request) as stream,
+        ):
+            lines = stream.iter_lines()
+            superuser.execute("CREATE ROLE unrelated")
+            for id in (1, 2):
+                writer.execute(f"INSERT INTO items VALUES ({id})")
+                assert any(f'"id":{id}' in line for line in lines)
+            writer.execute("REVOKE CONNECT ON DATABASE news FROM PUBLIC")
+            writer.execute("INSERT INTO items VALUES (3)")
+            writer.execute("GRANT CONNECT ON DATABASE news TO PUBLIC")
+            assert not any('"id":3' in line for line in lines)
 
 
 def test_a_waiting_request_ends_with_its_token(cluster, shell, web, superuser):

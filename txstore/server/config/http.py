@@ -26,6 +26,7 @@ PERMISSIONS_POLICY = "camera=(), display-capture=(), geolocation=(), microphone=
 # With this response header, the view of a change feed says that its user may read every table. The user's stream may
 # then get the pages that were read for other users (txstore/server/web/sse.py).
 SHARED_FEED = "txstore-shared-feed"
+PRIVILEGES_TS = "txstore-privileges-ts"  # this header has the field of that name of the feed's page
 USER_KEY = "txstore.user"  # in the WSGI environment: the id of the authenticated user
 BROWSER_SESSION_KEY = "txstore.session"  # in the WSGI environment: the session that the request must not outlast
 ARRIVED_KEY = "txstore.arrived"  # in the WSGI environment: the monotonic time at which the request entered its queue

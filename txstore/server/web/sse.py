@@ -5,7 +5,8 @@ While a stream is behind the tail, it asks Django for pages like any other calle
 and its rights checked again: now and then, and at once if its watch asks for that (txstore/server/api/watches.py).
 
 *Invariants*: a stream holds no thread while it waits, and buffers little for a slow reader. In a tail, the event under
-a position is the page that begins there, so every stream at that position can use it.
+a position is the page that begins there, so every stream at that position can use it. A stream takes no such
+event across a change of privileges: it asks Django for that time, so that the nodes check its own user.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from txstore.protocol.visibility import EVERYTHING, Visibility
 from txstore.server import store
 from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
-from txstore.server.config.http import SHARED_FEED
+from txstore.server.config.http import PRIVILEGES_TS, SHARED_FEED
 from txstore.server.models import READ, WRITE
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.jobs import authorization_of
@@ -52,20 +53,29 @@ class ServerSentEvent(NamedTuple):
     """Holds a page as the `data` of a server-sent event, and those of the page's fields that a stream needs.
 
     The next page begins at `position`, and is ready if this one `has_more`. All commits up to the timestamp `resolved`
-    have been delivered with it.
+    have been delivered with it. The table's privileges have last changed at `privileges_ts`.
     """
 
     data: bytes
     position: str
     resolved: int
     has_more: bool
+    privileges_ts: int
 
     @classmethod
-    def of(cls, json: bytes) -> ServerSentEvent:
+    def of(cls, json: bytes, privileges_ts: int) -> ServerSentEvent:
         """Returns the event for a page in JSON. Its id is the position, with which a client can reconnect."""
         page = _decode(json)
         event = b"id: %s\ndata: %s\n\n" % (page.position.encode(), json)
-        return cls(event, page.position, page.resolved, page.has_more)
+        return cls(event, page.position, page.resolved, page.has_more, privileges_ts)
+
+    @classmethod
+    def of_response(cls, response: RawResponse) -> ServerSentEvent:
+        return cls.of(response.body, int(dict(response.headers)[PRIVILEGES_TS.encode()]))
+
+    def has_same_privileges(self, following: ServerSentEvent) -> bool:
+        """Returns whether the privileges that allowed this page have lasted from its end through the following one."""
+        return following.privileges_ts <= self.privileges_ts <= self.resolved
 
 
 class _Page(msgspec.Struct):
@@ -150,7 +160,8 @@ class FeedTail:
         start = time.thread_time()
         page = next(pages)
         if page.position != position:
-            loop.call_soon_threadsafe(self._add, position, ServerSentEvent.of(encode_json(page_to_json(page))))
+            event = ServerSentEvent.of(encode_json(page_to_json(page)), page.privileges_ts)
+            loop.call_soon_threadsafe(self._add, position, event)
         time.sleep(max(MIN_POLL_S, SLEEP_PER_STREAM_S * self.streams, SLEEP_FACTOR * (time.thread_time() - start)))
         return page.position
 
@@ -257,7 +268,7 @@ class EventStreams:
         """Sends the first page and all later ones, until the caller disconnects or an error ends the stream."""
         table = _feed_of(scope, user, first)
         usage = self._users.setdefault(user, _UserStreams())
-        stream = _Stream(scope, self._limits, usage.requests, handler, send, ServerSentEvent.of(first.body))
+        stream = _Stream(scope, self._limits, usage.requests, handler, send, ServerSentEvent.of_response(first))
         del first  # it may have megabytes
         usage.tables[table] += 1
         self._count(table)
@@ -365,10 +376,10 @@ class _Stream:
             await self._read_page(until=last.resolved)
         elif tail is None:
             await self._read_page()
-        elif last.position in tail.events:
+        elif last.position in tail.events and last.has_same_privileges(tail.events[last.position]):
             self._last = tail.events[last.position]
         elif last.resolved < tail.resolved:
-            # The stream is behind. It reads no further than the tail has, so that it can join the tail there.
+            # It is behind, or needs a check. It reads no further than the tail has, so that it can join the tail there.
             await self._read_page(until=tail.resolved)
         elif ids.time_at(last.resolved) - ids.time_at(tail.resolved) > MAX_TAIL_LAG:
             # The tail is far behind this stream, which therefore polls by itself.
@@ -397,7 +408,7 @@ class _Stream:
             raise _StreamClosed
         else:
             self._checked_at = time.monotonic()
-            event = ServerSentEvent.of(response.body)
+            event = ServerSentEvent.of_response(response)
             self._last = self._last if event.position == self._last.position else event
 
     async def _write(self, data: bytes) -> None:

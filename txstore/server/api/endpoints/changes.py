@@ -1,7 +1,7 @@
 """Reads one page of a table's change feed (docs/how-to/feeds.md). txstore/server/web/sse.py turns these pages into a
 stream."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
@@ -13,7 +13,7 @@ from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
 from txstore.server.api.fields import Timestamp, doc, matching
 from txstore.server.api.permissions import TABLE_PERMISSIONS
-from txstore.server.config.http import SHARED_FEED
+from txstore.server.config.http import PRIVILEGES_TS, SHARED_FEED
 from txstore.server.models import READ
 
 MAX_WAIT_MS = 20_000
@@ -55,8 +55,9 @@ class ChangesView(StoreView):
     @endpoint("changes", "Read one page of a table's changes", errors=(409,))
     def get(self, request: ApiRequest, name: TableName, query: ChangesQuery) -> Changes:
         cluster = store.on_behalf_of(request.user, query.dbname)
-        page: Any = page_to_json(cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000))
+        page = cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000)
+        self.headers[PRIVILEGES_TS] = str(page.privileges_ts)
         # A user who may read every table may also get the pages that sse.py has read for other users.
         if request.user.has_perm(READ):
             self.headers[SHARED_FEED] = "true"
-        return Changes(**page)
+        return Changes(**page_to_json(page))
