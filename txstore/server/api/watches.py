@@ -17,11 +17,11 @@ from django.contrib.auth.models import User
 
 from txstore.errors import StoreError, TxnOutcome
 from txstore.server import store
+from txstore.server.accounts.browser_sessions import BrowserSession
 from txstore.server.api import auth
 from txstore.server.api.fields import MAX_TIMEOUT_MS
 from txstore.server.models import WRITE
 from txstore.server.roles.admission import Action, is_admitted
-from txstore.server.state.sessions import BrowserSession
 
 INTERVAL_S = 1.0
 

@@ -7,9 +7,8 @@ ids of the sessions that have ended.
 import logging
 import secrets
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
-from django.contrib.auth.models import User
 from django.contrib.sessions.backends import signed_cookies
 from django.utils import timezone
 
@@ -21,20 +20,6 @@ from txstore.server.state import follower
 ID = "txstore_session"  # the key under which a session keeps its random id
 
 logger = logging.getLogger(__name__)
-
-
-class BrowserSession(NamedTuple):
-    """Names the session `id`, in which the user `user_id` has logged in while it had the `stamp`."""
-
-    id: str
-    user_id: int
-    stamp: str
-
-    def user(self) -> User | None:
-        """Returns the session's user, or None if the session has ended or may not use the admin any more."""
-        if EndedSession.objects.filter(pk=self.id).exists() or stamps.stamp_of(self.user_id) != self.stamp:
-            return None
-        return User.objects.filter(pk=self.user_id, is_active=True, is_staff=True).first()
 
 
 class SessionStore(signed_cookies.SessionStore):

@@ -13,6 +13,7 @@ from django.conf import settings
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.auth import SESSION_KEY
 from django.contrib.auth.middleware import AuthenticationMiddleware, get_user
+from django.contrib.auth.models import User
 from django.contrib.messages.middleware import MessageMiddleware
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.exceptions import FieldDoesNotExist, FieldError, ValidationError
@@ -27,10 +28,11 @@ from txstore.client.pool import request_origin
 from txstore.errors import StoreError
 from txstore.protocol.requests import Origin
 from txstore.server.accounts import actors, stamps
+from txstore.server.accounts.browser_sessions import BrowserSession
 from txstore.server.accounts.lockout import full_address
 from txstore.server.accounts.refusals import drop_messages
 from txstore.server.config.http import API_PREFIX, BROWSER_SESSION_KEY, PERMISSIONS_POLICY, USER_KEY
-from txstore.server.state import follower, sessions
+from txstore.server.state import follower
 
 # These pages may end or renew their own session, and must still answer.
 ACCOUNT_PAGES = ("/admin/login/", "/admin/logout/", "/admin/password_change/", "/admin/auth/user/")
@@ -144,9 +146,9 @@ class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
         if (pk := request.session.get(SESSION_KEY)) and stamps.of_session(request) != stamps.stamp_of(int(pk)):
             request.session.flush()
         user = get_user(request)
-        if user.is_staff and not request.path_info.startswith(ACCOUNT_PAGES):
-            id = request.session.get(sessions.ID, "")
-            request.META[BROWSER_SESSION_KEY] = sessions.BrowserSession(id, user.pk, stamps.of_session(request))
+        if isinstance(user, User) and user.is_staff and not request.path_info.startswith(ACCOUNT_PAGES):
+            session = BrowserSession(request.session.session_key, user.pk, stamps.of_session(request))
+            request.META[BROWSER_SESSION_KEY] = session
         return user
 
     def process_response(self, request: HttpRequest, response: HttpResponse) -> HttpResponse:
