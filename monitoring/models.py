@@ -445,7 +445,8 @@ class Receiver(models.Model):
     That module sends nothing to it before `due_at`, which serves as a lease and as the pause between deliveries.
     `failures` counts the failed deliveries in a row, and `error` describes the last of them. `waiting` says since when
     each piece of news has been due, in seconds since 1970, while this host leaves it to others (alerts/senders.py).
-    `owed` has the ids of the alerts that a mail address has not got, although others have (alerts/mail.py).
+    `owed` has the ids of the alerts that a mail address has not got, although others have. `rejected` has the last
+    permanent refusal of each address (alerts/mail.py).
     """
 
     name = models.CharField(max_length=20, primary_key=True)
@@ -454,6 +455,7 @@ class Receiver(models.Model):
     error = models.TextField(default="")
     waiting = models.JSONField(default=dict)
     owed = models.JSONField(default=dict)
+    rejected = models.JSONField(default=dict)
 
     class Meta:
         default_permissions = ()

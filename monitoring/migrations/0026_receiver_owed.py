@@ -1,4 +1,4 @@
-"""Lets the mail remember the alerts that single recipients have not got."""
+"""Lets the mail remember the alerts that single recipients have not got, and those that they have rejected."""
 
 from django.db import migrations, models
 
@@ -6,4 +6,7 @@ from django.db import migrations, models
 class Migration(migrations.Migration):
     dependencies = [("monitoring", "0025_moves")]
 
-    operations = [migrations.AddField("receiver", "owed", models.JSONField(default=dict))]
+    operations = [
+        migrations.AddField("receiver", "owed", models.JSONField(default=dict)),
+        migrations.AddField("receiver", "rejected", models.JSONField(default=dict)),
+    ]

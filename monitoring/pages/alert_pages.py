@@ -4,7 +4,7 @@ from typing import Any
 
 from django.utils import timezone
 
-from monitoring.alerts import dispatch
+from monitoring.alerts import dispatch, mail
 from monitoring.alerts.catalog import links
 from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import TITLES
@@ -45,6 +45,7 @@ def list_context() -> dict[str, Any]:
         "silences": muter.silences,
         "receivers": receivers,
         "failing": Receiver.objects.filter(name__in=receivers, failures__gt=0),
+        "rejections": mail.rejections(),
     }
 
 

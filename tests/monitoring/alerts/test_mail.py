@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import email
+import re
 import ssl
 import subprocess
 import threading
@@ -19,7 +20,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 from django.db import connections
 
-from monitoring.alerts import dispatch
+from monitoring.alerts import dispatch, mail
 from monitoring.models import Receiver
 from tests.support.cluster import free_ports
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -37,11 +38,13 @@ class MailServer:
     def __init__(self) -> None:
         self.refusals: dict[str, str] = {}
         self.subjects: dict[str, list[str]] = {ARCHIVE: [], ONCALL: []}
+        self.asked: list[str] = []
         self.before_reply: Callable[[], object] = lambda: None
 
     async def handle_RCPT(self, server: Any, session: Any, envelope: Any, address: str, options: Any) -> str:  # noqa: N802
         if not session.authenticated:
             return "530 log in first"
+        self.asked.append(address)
         if address not in self.refusals:
             envelope.rcpt_tos.append(address)
         return self.refusals.get(address, "250 OK")
@@ -115,7 +118,7 @@ def test_a_wrong_password_is_reported(harness, start):
     assert "535" in fail(harness)
 
 
-@pytest.mark.parametrize("refusal", ["450 try again later", "550 no such user"])
+@pytest.mark.parametrize("refusal", ["450 try again later", "552 too many recipients"])
 def test_only_a_refused_recipient_gets_the_mail_again(harness, start, refusal):
     server = start()
     server.refusals[ONCALL] = refusal
@@ -126,6 +129,31 @@ def test_only_a_refused_recipient_gets_the_mail_again(harness, start, refusal):
     harness.wait(60)
     harness.wait(60)
     assert (server.subjects, Receiver.objects.get().error) == ({ARCHIVE: [FAIL], ONCALL: [FAIL]}, "")
+
+
+@pytest.mark.parametrize("rejected", [[ONCALL], [ARCHIVE, ONCALL]], ids=["one", "all"])
+def test_a_rejected_mail_is_not_repeated_and_the_page_names_its_address(harness, start, admin_client, rejected):
+    server = start()
+    server.refusals = dict.fromkeys(rejected, "550 no such user")
+    fail(harness)
+    for _ in range(3):
+        harness.wait(60)
+    assert server.asked == [ARCHIVE, ONCALL]
+    assert re.search(f"{ONCALL} gets no alerts.*550 no such user", admin_client.get("/admin/alerts/").text)
+    server.refusals.clear()
+    harness.wait(mail.REPEAT_INTERVAL.total_seconds())
+    assert server.subjects[ONCALL] == [FAIL]
+    assert "gets no alerts" not in admin_client.get("/admin/alerts/").text
+
+
+def test_a_rejected_address_is_tried_with_the_next_news(harness, start):
+    server = start()
+    server.refusals[ONCALL] = "550 no such user"
+    fail(harness)
+    server.refusals.clear()
+    harness.record_runs("disk_space", n2="ok")
+    harness.wait(60)
+    assert server.subjects == {ARCHIVE: [FAIL, RESOLVED], ONCALL: [RESOLVED]}
 
 
 def test_a_refused_recipient_delays_nobody_else_and_then_hears_the_present_state(harness, start):
