@@ -72,6 +72,15 @@ def test_the_oldest_hosts_keep_local_backups_and_all_say_that_these_are_lost_wit
     assert "only in the data directories of h2, h3, h4" in collect.backups().note
 
 
+def test_the_page_shows_the_size_and_the_limit_of_the_local_archive(timeline, settings, tmp_path, admin_client):
+    settings.BACKUPS = BackupConfig(local_mb=3)
+    settings.DATA_DIR = DataDir(tmp_path)
+    write_head(Timeline(Archive(configured.location()), timeline.cluster), 5, 0)
+    page = admin_client.get("/admin/backups/").text.replace("\xa0", " ")
+    assert "<dt>Size</dt><dd>8.0 KB" in page
+    assert "<dt>Size limit</dt><dd>3.0 MB" in page
+
+
 @pytest.mark.parametrize("lost", [FULL, LOG])
 def test_the_page_offers_no_range_whose_files_are_lost(timeline, admin_client, monkeypatch, lost):
     monkeypatch.setattr(status, "FRESH_S", HOUR_S if lost == FULL else -1)  # a running archiver lists the log itself

@@ -11,6 +11,7 @@ import shutil
 import threading
 import time
 from collections import Counter, defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -47,6 +48,11 @@ class Quota:
     def wants_full_backup(self) -> bool:
         """Returns whether the log has used half of its share. The other half is for the time of the next backup."""
         return self._log_bytes > self._limit * LOG_SHARE / 2
+
+    def usage(self) -> tuple[int, int]:
+        """Returns the size of the archive and its limit, in bytes. It deletes nothing. Raises OSError."""
+        size = sum(_in_blocks(stat.st_size) for _, _, stat in self._files())
+        return size, self._limit_beside(size)
 
     def refresh(self) -> None:
         """Measures the folder, and deletes old backups if it exceeds the limit, which shrinks as the disk fills."""
@@ -91,7 +97,7 @@ class Quota:
         full_backups = sorted(ts for timeline in timelines for ts in timeline.full_backups())
         sizes = self._measure(finished)
         self._bytes = sizes.total()
-        self._limit = self._limit_mb * MB or int((self._bytes + shutil.disk_usage(self._folder).free) * ROOM_SHARE)
+        self._limit = self._limit_beside(self._bytes)
         for ts in full_backups:
             if self._bytes + size <= self._limit:
                 break
@@ -101,19 +107,28 @@ class Quota:
         newest = max(full_backups, default=0)
         self._log_bytes = sum(sizes[until] for until in finished | {self._log_until} if until > newest)
 
+    def _limit_beside(self, size: int) -> int:
+        """Returns the limit while the archive has this size."""
+        return self._limit_mb * MB or int((size + shutil.disk_usage(self._folder).free) * ROOM_SHARE)
+
+    def _files(self) -> Iterator[tuple[int, str, os.stat_result]]:
+        """Yields the timestamp UNTIL, the path and the status of each file with versions."""
+        for folder in (path for name in (FULL, LOG, ROWS) for path in self._folder.glob(f"*/{name}")):
+            for entry in os.scandir(folder):
+                with suppress(FileNotFoundError):
+                    if until := until_of(entry.name):
+                        yield until, entry.path, entry.stat()
+
     def _measure(self, finished: set[int]) -> Counter[int]:
         """Returns the bytes of the files by their timestamps UNTIL. It first deletes those that a killed process has
         left behind, whose timestamps are not among the `finished` ones.
         """
         sizes = Counter[int]()
         unfinished = defaultdict[int, dict[str, float]](dict)
-        for folder in (path for name in (FULL, LOG, ROWS) for path in self._folder.glob(f"*/{name}")):
-            for entry in os.scandir(folder):
-                with suppress(FileNotFoundError):
-                    if until := until_of(entry.name):
-                        sizes[until] += _in_blocks(entry.stat().st_size)
-                        if until not in finished:
-                            unfinished[until][entry.path] = entry.stat().st_mtime
+        for until, path, stat in self._files():
+            sizes[until] += _in_blocks(stat.st_size)
+            if until not in finished:
+                unfinished[until][path] = stat.st_mtime
         for until, written_at in unfinished.items():
             if max(written_at.values()) < time.time() - ABANDONED_S:
                 for path in written_at:

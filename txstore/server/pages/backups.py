@@ -1,5 +1,7 @@
 """The admin's page Backups, which shows what the archive can restore, and the commands that do it."""
 
+from contextlib import suppress
+
 from django.conf import settings
 from django.http import HttpRequest, HttpResponse
 
@@ -37,6 +39,10 @@ def backups(request: HttpRequest) -> HttpResponse:
         "label": label,
         "manage": MANAGE,
     }
+    if quota := configured.quota(place):
+        with suppress(OSError):  # the folder may not exist yet, and the message reports other faults
+            content["size"], content["limit"] = quota.usage()
+        content["is_limit_fixed"] = bool(settings.BACKUPS.local_mb)
     # The head is the archiver's summary of what it has written.
     if head is not None:
         content["host"] = head.host
