@@ -112,6 +112,10 @@ def test_the_grants_of_a_restore_are_logged_with_its_operator(server, client, tm
     ]
 
 
+def test_a_backup_does_not_count_the_rows_of_the_system_tables(server, client, tmp_path):
+    assert server.web.manage("backup", str(tmp_path)).startswith("Saved 1 rows ")
+
+
 @pytest.mark.long
 def test_a_killed_whole_restore_is_logged_and_so_is_what_it_has_published(server, client, tmp_path):
     archive = back_up(client, tmp_path / "archive")

@@ -42,7 +42,7 @@ def now(cluster: Cluster, timeout: float = TIMEOUT_S) -> int:
 
 
 def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 0) -> tuple[int, int]:
-    """Adds a full backup, and returns its timestamp and its number of rows.
+    """Adds a full backup, and returns its timestamp and its number of rows, without those of the system tables.
 
     Unless `keep` is 0, it then keeps that many of this cluster's full backups, and deletes what is older. Raises
     BackupError, StoreError or OSError.
@@ -60,7 +60,8 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
     if keep:
         timeline.delete_before(min(ts, *timeline.full_backups()[-keep:]))
     # In a full backup, every row has the backup's own timestamp.
-    return ts, sum(written for written, _ in segment.counts.get(ts, {}).values())
+    counts = segment.counts.get(ts, {})
+    return ts, sum(written for name, (written, _) in counts.items() if not name.startswith(schema.SYSTEM_PREFIX))
 
 
 def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
