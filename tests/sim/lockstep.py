@@ -7,7 +7,7 @@ n2 leads `s1`, and n3 leads `s2`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property, partial
 from typing import Any
@@ -78,6 +78,24 @@ class LockstepCluster(SimCluster):
         while not condition():
             assert self.timeline.now < deadline, "it has not happened within a minute"
             self.run(step)
+
+    def crash_during(self, call: Call, hops: int, victims: Iterable[int]) -> Any:
+        """Makes a call, cuts the power of the nodes after that many hops, and lets the cluster recover.
+
+        Returns the answer if it has come before the crash, or else None.
+        """
+        responses = list[Any]()
+        call(responses.append)
+        for driver in self.drivers():
+            driver.wake()
+        self.run(hops * HOP)
+        response = responses[0] if responses else None
+        for node in victims:
+            self.crash(node, power=True)
+        for node in self.nodes:
+            self.start(node)
+        self.run(3 * SECOND)
+        return response
 
     def request_split(self, shard: str) -> None:
         self.drivers()[0].to_leader(shard, SplitRequest())
