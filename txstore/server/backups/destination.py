@@ -112,13 +112,14 @@ class Destination(NamedTuple):
             raise IncompleteRestore(f"{error}. Either all of it was restored, or nothing: look which") from error
 
     def refusal(self, requests: Iterable[list[str]]) -> str:
-        """Runs the requests in the transaction, and returns "". If one is refused, it undoes all, and returns why."""
-        assert self.txn is not None, "only a transaction has savepoints"
-        self.txn.savepoint("attempt")
+        """Runs the requests, and returns "". If one is refused, it returns why, and a transaction undoes them all."""
+        if self.txn is not None:
+            self.txn.savepoint("attempt")
         try:
             self.run(requests)
         except Refused as error:
-            self.txn.rollback_to("attempt")
+            if self.txn is not None:
+                self.txn.rollback_to("attempt")
             return f"it is refused now ({error.info.message})"
         return ""
 

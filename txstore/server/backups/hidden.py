@@ -128,7 +128,7 @@ class HiddenDatabases:
 
         def postpone_indexes(batch: SavedRows) -> bool:
             unsaved = [index for index in indexes if index.name not in batch.index_keys and index not in postponed]
-            dropped = [index for index in unsaved if not _refusal(hidden, [[schema.drop_index(index, table)]])]
+            dropped = [index for index in unsaved if not hidden.refusal([[schema.drop_index(index, table)]])]
             postponed.extend(dropped)
             return bool(dropped)
 
@@ -138,18 +138,9 @@ class HiddenDatabases:
             count += len(batch.rows)
             progress(count)
         for index, requests in [(creation.object, creation.requests) for creation in schema.pre_data(postponed)]:
-            if refusal := _refusal(hidden, requests):
+            if refusal := hidden.refusal(requests):
                 logger.warning("the index %s is left out, because the rows do not fit it: %s", index.name, refusal)
         return count
-
-
-def _refusal(hidden: Destination, requests: schema.Requests) -> Refused | None:
-    """Runs the requests, and returns the error if one is refused."""
-    try:
-        hidden.run(requests)
-    except Refused as error:
-        return error
-    return None
 
 
 def try_to_create(hidden: Destination, creation: schema.Creation, broken: Collection[str] = ()) -> bool:
