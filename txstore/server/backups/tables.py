@@ -120,13 +120,12 @@ class TableRestore:
         saved = self._saved.objects
         usable = self._usable(existing)
         own, shared = renaming.rename(schema.of_table(usable, self._table), self._table, self._new_name)
-        # These two loops raise for the first name that is taken, if there is one.
-        for obj in [existing[obj.name] for obj in own if obj.name in existing]:
-            raise BackupError(f"the cluster already has the {obj.kind} {obj.name}: choose another name")
+        if taken := next((existing[obj.name] for obj in own if obj.name in existing), None):
+            raise BackupError(f"the cluster already has the {taken.kind} {taken.name}: choose another name")
         changed = renaming.changed_since(own, shared, saved, existing, self._roles)
         missing = own + [obj for obj in shared if obj.name not in existing or obj in changed]
-        for obj in taken_names(missing, saved, existing, self._roles):
-            message = f"the table needs {describe(obj)}, whose name another role has taken"
+        if taken := next(iter(taken_names(missing, saved, existing, self._roles)), None):
+            message = f"the table needs {describe(taken)}, whose name another role has taken"
             raise BackupError(f"{message}: rename or drop that object")
         return _Plan(missing, changed, {obj.name: existing[obj.name].script for obj in shared if obj not in missing})
 
@@ -143,8 +142,8 @@ class TableRestore:
         rivals = {rival.name for obj in objects for rival in renaming.rivals_of(obj, newer)}
         by_name = {obj.name: obj for obj in [*saved, *existing.values(), *objects] if obj.name not in rivals}
         needed = schema.with_needs(list(by_name.values()), objects)
-        for name in sorted(rivals.intersection(name for obj in needed for name in obj.needs)):
-            raise BackupError(f"{describe(existing[name])} would take over a call in the table: rename it")
+        if called := rivals.intersection(name for obj in needed for name in obj.needs):
+            raise BackupError(f"{describe(existing[min(called)])} would take over a call in the table: rename it")
         return [obj for obj in needed if obj.name != schema.PUBLIC_SCHEMA]
 
     def _build(self, hidden: Destination, plan: _Plan, existing: dict[str, SchemaObject]) -> list[SchemaObject]:
