@@ -17,6 +17,7 @@ from psycopg.sql import Identifier, Literal
 from txstore.client import Cluster
 from txstore.client.loading import Progress
 from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
+from txstore.protocol.indexes import drop_index
 from txstore.protocol.namespaces import DATABASE_PREFIX, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, Request, SchemaObject, Statement, StatementContext
 from txstore.protocol.restoring import FIRST_NAME_OPTION, hidden_name, lock_name
@@ -126,9 +127,12 @@ class HiddenDatabases:
         indexes = [obj for obj in objects if obj.kind == schema.INDEX and schema.is_part(obj, table.name)]
         postponed: list[SchemaObject] = []
 
+        def try_to_drop(index: SchemaObject) -> bool:
+            return not hidden.refusal([[drop_index(index.sql_name, index.script, table.sql_name)]])
+
         def postpone_indexes(batch: SavedRows) -> bool:
             unsaved = [index for index in indexes if index.name not in batch.index_keys and index not in postponed]
-            dropped = [index for index in unsaved if not hidden.refusal([[schema.drop_index(index, table)]])]
+            dropped = list(filter(try_to_drop, unsaved))
             postponed.extend(dropped)
             return bool(dropped)
 

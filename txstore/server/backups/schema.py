@@ -12,7 +12,7 @@ from typing import NamedTuple
 from psycopg.sql import Identifier
 
 from txstore.protocol import temporary
-from txstore.protocol.lexer import split_statements, tokenize
+from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
@@ -247,14 +247,6 @@ def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
 def post_data(definitions: list[SchemaObject]) -> list[Creation]:
     """Returns the foreign keys and triggers. They come last, so that tables and rows can be loaded in any order."""
     return [Creation(obj, statements(obj.script)) for obj in definitions if obj.kind in (FOREIGN_KEY, TRIGGER)]
-
-
-def drop_index(index: SchemaObject, table: SchemaObject) -> str:
-    """Returns the statement that drops an index of the table, which may be that of a constraint."""
-    if not index.script.startswith("ALTER TABLE"):
-        return f"DROP INDEX {index.sql_name}"
-    short_name = index.sql_name[tokenize(index.sql_name)[-1].start :]
-    return f"ALTER TABLE {table.sql_name} DROP CONSTRAINT {short_name}"
 
 
 def in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:

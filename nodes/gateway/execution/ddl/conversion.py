@@ -22,8 +22,9 @@ from nodes.sql.conversion import CONVERT, has_work
 from nodes.sql.databases import all_databases, database_def
 from nodes.sql.ddl.planner import PlannedChange
 from nodes.sql.privileges import ROLES_ENTRY, Roles
-from nodes.sql.schema import TableDef, quote
+from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
+from txstore.protocol.indexes import drop_index
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
@@ -126,8 +127,6 @@ def _table_of(txn: SchemaTxn, index: TableDef) -> TableDef:
 
 def _rebuilding(txn: SchemaTxn, index: TableDef) -> list[str]:
     """Returns the statements that drop an index and create it again."""
-    drop = f"DROP INDEX {index.sql_name}"
-    if index.script.startswith("ALTER TABLE"):
-        drop = f"ALTER TABLE {_table_of(txn, index).sql_name} DROP CONSTRAINT {quote(index.short_name)}"
     script = index.script
+    drop = drop_index(index.sql_name, script, _table_of(txn, index).sql_name)
     return [drop, *[script[tokens[0].start : tokens[-1].end] for tokens in split_statements(script)]]
