@@ -50,7 +50,7 @@ def lengthen_in_application() -> None:
     thread then does not abort a transaction that is only slow."""
     from txstore.atomic import recovery
 
-    _scale(*_CLIENT_CONSTANTS, ("txstore.atomic.handover", "TIMEOUT_S"))
+    _scale(*_CLIENT_CONSTANTS, ("txstore.atomic.barrier", "TIMEOUT_S"))
     # Only that thread omits the argument. GRACE_S itself must stay, because tests wait for `settle_prepared`.
     recovery.settle.__defaults__ = (scaled(recovery.GRACE_S),)
 

@@ -86,7 +86,7 @@ def with_xid(connection: Any, done: Effects) -> Effects:
 
 
 def prepare(connection: Any, name: str, marks: Iterable[tuple[int, int]]) -> None:
-    """Prepares the connection's transaction under this name, with the lock of snapshot.py and the marks of handover.py.
+    """Prepares the connection's transaction under this name, with the lock of snapshot.py and the marks of barrier.py.
 
     It first returns to the role that a new session has, because recovery can finish the branch only if that role owns
     it. Afterwards an empty transaction stays open until `finish`. Otherwise a pooler could give all its sessions to

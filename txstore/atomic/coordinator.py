@@ -15,7 +15,7 @@ at all, steps 2 to 4 are left out. The other databases commit last, so that an a
 Whoever gets a lock next must see all that was written under it. So the branches commit in the order of their explicit
 locks (`commands.Locks`), and among equals the one that was used first commits last. If there are such locks, each
 branch names its predecessor, and recovery keeps that order too. No order suits every lock, so a block also waits for
-the former holders of its locks (handover.py).
+the former holders of its locks (barrier.py).
 
 *Invariants*: no prepared branch is committed before step 3, and none is rolled back once step 3 has committed. If the
 outcome of step 3 is unknown, the branches stay prepared, and recovery settles them.
@@ -35,10 +35,10 @@ from django.db import DatabaseError, Error, connections, transaction
 
 from txstore.atomic import commands, decisions, group_commit, recovery
 from txstore.atomic.backend import BackendBranch
+from txstore.atomic.barrier import ReadBarrier, mark
 from txstore.atomic.commands import Effects
 from txstore.atomic.databases import check_can_participate, is_backend, is_within_test, sqlstate
 from txstore.atomic.decisions import Branch, DecisionRef
-from txstore.atomic.handover import Handover, mark
 from txstore.atomic.recovery import CommittedBranch, cleanup_queue
 from txstore.atomic.statements import new_label, track_statements
 from txstore.conf import library_cluster
@@ -219,9 +219,9 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
     try:
         if others:
             with (
-                two_phase_commit(others, scope, store, retry) as handover,
+                two_phase_commit(others, scope, store, retry) as barrier,
                 store.running(scope, others[0]),
-                handover.watching([backend_alias]),
+                barrier.watching([backend_alias]),
             ):
                 yield
             return
@@ -240,7 +240,7 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
 @contextmanager
 def two_phase_commit(
     aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState
-) -> Iterator[Handover]:
+) -> Iterator[ReadBarrier]:
     """Runs the five steps in the module docstring. The body of the `with` statement is step 1.
 
     `aliases` are the PostgreSQL databases, and `store` is the store's own part.
@@ -249,7 +249,7 @@ def two_phase_commit(
         check_can_participate(alias, "distributed_atomic")
     recovery.watch()  # start it first, because the block may wait for rows that a dead process has locked
     branches = list[Branch]()
-    handover = Handover(aliases, scope, retry.label)
+    barrier = ReadBarrier(aliases, scope, retry.label)
     is_deciding = False
     try:
         with ExitStack() as transactions:
@@ -258,8 +258,8 @@ def two_phase_commit(
             for alias in aliases:
                 stacks[alias].enter_context(transaction.atomic(alias))
             with track_statements(aliases, retry.label) as tracker:
-                with activate(scope), handover.watching(aliases):
-                    yield handover
+                with activate(scope), barrier.watching(aliases):
+                    yield barrier
                 # If Django has marked one database for rollback, as after a caught error, all roll back.
                 if any(transaction.get_rollback(alias) for alias in aliases):
                     _mark_for_rollback(aliases)

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 acquired_locks: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.acquired_locks", default=())
-"""Holds the named locks that this thread or task may still have, for `distributed_atomic` (atomic/handover.py)."""
+"""Holds the named locks that this thread or task may still have, for `distributed_atomic` (atomic/barrier.py)."""
 
 
 class Lock:

@@ -148,7 +148,7 @@ def die(target: object, name: str) -> None:
 
 def count_after(lock: Callable[[], object], begin: str = "SELECT 1") -> tuple[int, bool]:
     """Returns how many entries a block sees in `billing` after `lock`, and whether it has waited for recovery."""
-    from txstore.atomic import distributed_atomic, handover
+    from txstore.atomic import barrier, distributed_atomic
 
     def recover(_: float) -> None:
         with ThreadPoolExecutor(1) as pool:
@@ -156,7 +156,7 @@ def count_after(lock: Callable[[], object], begin: str = "SELECT 1") -> tuple[in
             pool.submit(connections.close_all).result()
 
     clock = Mock(monotonic=lambda: 0.0, sleep=Mock(side_effect=recover))
-    with patch.object(handover, "time", clock), distributed_atomic(using=PAIR):
+    with patch.object(barrier, "time", clock), distributed_atomic(using=PAIR):
         lock()
         run("billing", begin)
         [(count,)] = run("billing", "SELECT count(*) FROM entries")
@@ -164,7 +164,7 @@ def count_after(lock: Callable[[], object], begin: str = "SELECT 1") -> tuple[in
 
 
 def the_next_holder_of_a_lock_waits_for_a_dead_program() -> None:
-    from txstore.atomic import commands, coordinator, distributed_atomic, handover
+    from txstore.atomic import barrier, commands, coordinator, distributed_atomic
     from txstore.transactions import current_transaction
 
     def lock_in_store() -> None:
@@ -207,7 +207,7 @@ def the_next_holder_of_a_lock_waits_for_a_dead_program() -> None:
     die(commands, "finish")
     settle("shop")
     clock = Mock(monotonic=partial(next, itertools.count()))
-    with patch.object(handover, "time", clock), distributed_atomic(using=PAIR):
+    with patch.object(barrier, "time", clock), distributed_atomic(using=PAIR):
         lock_in_shop()
         for _ in range(2):  # a caught error does not let the next statement pass
             with pytest.raises(OperationalError, match="prepared in billing and not settled"):

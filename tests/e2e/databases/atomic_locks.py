@@ -122,7 +122,7 @@ def half_committed(account: int) -> Iterator[int]:
 
     That branch stays prepared until somebody pauses to wait for it.
     """
-    from txstore.atomic import commands, distributed_atomic, handover
+    from txstore.atomic import barrier, commands, distributed_atomic
 
     finish = commands.finish
     prepared: list[str] = []
@@ -143,7 +143,7 @@ def half_committed(account: int) -> Iterator[int]:
             increment(alias, account)
         expected = balance("right", account)
     try:
-        with patch.object(handover, "time", Mock(wraps=time, sleep=commit_right)):
+        with patch.object(barrier, "time", Mock(wraps=time, sleep=commit_right)):
             yield expected
     finally:
         commit_right()

@@ -22,7 +22,7 @@ from tests.support.external_databases import PASSWORD, DatabaseTestbed, add, adm
 from tests.support.rest import PATH, ApiClient, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.atomic import commands, handover
+from txstore.atomic import barrier, commands
 from txstore.atomic.databases import IDENTITY
 
 
@@ -398,7 +398,7 @@ def test_a_request_with_a_lock_does_not_pass_a_commit_that_is_half_done(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:
     [(billing, xid)] = testbed.query("billing", f"SELECT {IDENTITY}, pg_current_xact_id()::text")
-    mark = commands.MARK.format(*handover.mark(commands.Effects(billing, xid=int(xid))))
+    mark = commands.MARK.format(*barrier.mark(commands.Effects(billing, xid=int(xid))))
     statements = add(0, 14, "billing"), add(0, 14, "shipping")
     with psycopg.connect(testbed.servers["shipping"].address, autocommit=True) as other:
         other.execute(f"BEGIN; SELECT {mark}; PREPARE TRANSACTION 'txstore:elsewhere'")

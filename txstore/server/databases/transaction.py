@@ -26,10 +26,10 @@ from django.contrib.auth.models import User
 from django.db import Error, connections
 from msgspec.structs import replace
 
+from txstore.atomic.barrier import ReadBarrier
 from txstore.atomic.coordinator import RetryState, two_phase_commit
 from txstore.atomic.databases import REGISTERED
 from txstore.atomic.decisions import Branch, DecisionRef, insert
-from txstore.atomic.handover import Handover
 from txstore.client import Cluster
 from txstore.errors import (
     BadRequest,
@@ -280,14 +280,14 @@ class _DistributedTransaction:
         try:
             with (
                 tracing.two_phase_commit(dict(zip(aliases, self._names, strict=True))),
-                two_phase_commit(aliases, TxnScope(), self._branch, retry) as handover,
+                two_phase_commit(aliases, TxnScope(), self._branch, retry) as barrier,
             ):
                 if self._request.read_only:
                     for alias in aliases:
                         with connections[alias].cursor() as cursor:
                             cursor.execute("SET TRANSACTION READ ONLY")
                 for index, name in self._steps:
-                    self._run_statement(index, name, handover)
+                    self._run_statement(index, name, barrier)
                 self._has_run = True
         except StoreError as error:
             # Users know a database by its name, without the prefix of its alias.
@@ -299,14 +299,14 @@ class _DistributedTransaction:
             # Without work in the store, a single writer commits alone, so its COMMIT may have been under way.
             raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
-    def _run_statement(self, index: int, name: str, handover: Handover) -> None:
+    def _run_statement(self, index: int, name: str, barrier: ReadBarrier) -> None:
         statement = self._request.statements[index]
         self._last_database = name
         detail: dict[str, Any] = {"statement": index, "detail": {"database": name}}
         assert isinstance(statement.params, list), "the API refuses named parameters for a database"
         try:
             # The statement would wait by itself, but regardless of the request's timeout.
-            handover.wait(registry.alias_of(name), self._left_s() - self._reserve_s)
+            barrier.wait(registry.alias_of(name), self._left_s() - self._reserve_s)
             left_s = self._left_s() - self._reserve_s
             if left_s <= 0:
                 raise Unavailable("the time was up before this statement; nothing happened", sqlstate="57014")

@@ -96,7 +96,7 @@ class _ObservedMutex:
         self._mutex.release()
 
 
-class Handover:
+class ReadBarrier:
     """Follows one block's statements, and delays those that could miss a write of a lock's former holder.
 
     `aliases` are the PostgreSQL databases, and `label` names the transaction (statements.py).
