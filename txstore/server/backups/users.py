@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from txstore.protocol.roles import FIRST_GROUP, FIRST_USER
+from txstore.server.state.tables import LINKS
 
 StateRow = list[str | None]  # the kind, the key, and the data as JSON
 _Tables = dict[str, dict[str, Any]]  # the data by kind and key
@@ -25,13 +26,6 @@ _ROLE_OPTIONS = "txstore_roleoptions"
 _ENDED_SESSIONS = "txstore_endedsession"
 _DATABASES = "databases_database"  # the registered ones
 _SERVICES = "txstore_serviceinstance"
-_LINKS = (
-    "auth_user_groups",
-    "auth_user_user_permissions",
-    "auth_group_permissions",
-    "databases_database_users",
-    "databases_database_groups",
-)
 _SECRETS = ("txstore_sqlpassword", "txstore_admintoken")
 _HEAD = "head"
 
@@ -70,7 +64,7 @@ def _access(saved: _Tables, newest: _Tables) -> _Tables:
     }
     tables = {kind: {key: new for key, _, new in in_both(kind)} for kind in (GROUPS, _TOKENS, _DATABASES)}
     tables |= {kind: newest[kind] for kind in _SECRETS}
-    for kind in _LINKS:
+    for kind in LINKS:
         links = set(map(_ends, newest[kind].values()))
         tables[kind] = {key: row for key, row in saved[kind].items() if _ends(row) in links}
     roles = {FIRST_USER + int(key) for key in users} | {FIRST_GROUP + int(key) for key in tables[GROUPS]}

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL
 from txstore.server.models import CREATE_DATABASE, READ, WRITE
-from txstore.server.state.tables import PERMISSION, Rows
+from txstore.server.state.tables import LINKS, PERMISSION, Rows
 
 Row = dict[str, Any]
 
@@ -44,13 +44,6 @@ SUPERUSER = Right(RightKind.STATUS, "superuser")
 STAFF = Right(RightKind.STATUS, "staff")
 
 # Each of these tables gives the role in its first column the right in its second one.
-_LINKS = {
-    "auth_user_groups": ("user_id", "group_id"),
-    "auth_user_user_permissions": ("user_id", PERMISSION),
-    "auth_group_permissions": ("group_id", PERMISSION),
-    "databases_database_users": ("user_id", "database_id"),
-    "databases_database_groups": ("group_id", "database_id"),
-}
 _FIRST_ROLE = {"user_id": FIRST_USER, "group_id": FIRST_GROUP}
 # The members of a role with one of these rights get the second one in SQL (state/roles.py).
 _PASSED_ON = {
@@ -59,7 +52,7 @@ _PASSED_ON = {
     SUPERUSER: Right(RightKind.ROLE, ADMIN),
     Right(RightKind.PERMISSION, CREATE_DATABASE): Right(RightKind.PERMISSION, CREATE_DATABASE),  # by SET ROLE
 }
-ROLE_TABLES = frozenset({USERS, GROUPS, ROLE_OPTIONS, DATABASES, *_LINKS})
+ROLE_TABLES = frozenset({USERS, GROUPS, ROLE_OPTIONS, DATABASES, *LINKS})
 
 
 class Accounts:
@@ -97,7 +90,7 @@ class Accounts:
         rights: dict[int, set[Right]] = defaultdict(set)
         for id, user in self.users.items():
             rights[id] = {right for right in (SUPERUSER, STAFF) if user[f"is_{right.key}"]}
-        for table, (holder, held) in _LINKS.items():
+        for table, (holder, held) in LINKS.items():
             for link in self.all(table):
                 rights[_FIRST_ROLE[holder] + link[holder]].add(_right(held, link[held]))
         member_of = {row["role"]: json.loads(row["member_of"]) for row in self.all(ROLE_OPTIONS)}
