@@ -14,6 +14,10 @@ that it drew from sequences. A write by key that has a footprint begins with its
 rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit trigger
 takes one run.
 
+A run that lacks rows may take a branch that the real one does not take. If it has rows that its caller may not read,
+the keys that it looks for there may be secrets, which a lock would give away. So its reads are first *previewed* in a
+snapshot, without locks. Only the keys of a run that has found all its rows there are locked.
+
 *Invariant*: a run counts only if it had every row that its statements could have found, and none that SKIP LOCKED has
 only *peeked* at, which means read without a lock. All reads belong to the transaction, so the statement has the same
 isolation as any other.
@@ -29,10 +33,10 @@ from msgspec.structs import replace
 from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.restarts import Reason, Restart
-from nodes.gateway.execution.access import NO_OP, LockingAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import MAX_IN_MEMORY_BYTES, ExternalExecutor, GatherExecutor
-from nodes.gateway.execution.shard_reads import Fetched
+from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, Footprint
@@ -44,7 +48,7 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
-from nodes.sql.plan import PlanKind, TriggerEvent
+from nodes.sql.plan import PlanKind, Scan, TriggerEvent
 from nodes.sql.schema import RowLocks, WaitPolicy
 from txstore.errors import LockNotAvailable, TooLarge
 from txstore.protocol.effects import Effect, EffectKind
@@ -86,12 +90,14 @@ class CodeExecutor(ExternalExecutor):
         self.replay: list[Replayed] = []
         self._lock_timeout_ms = access.session.lock_timeout_ms if isinstance(access, LockingAccess) else 0
         self._known: set[bytes] = set()  # the hashes of the scans that are read; `Discovery.known` may be reset to it
-        self._peeked: dict[int, list[bytes]] = {}  # the rows that SKIP LOCKED could choose in the last run
+        self._peeked: dict[int, tuple[Scan, list[bytes]]] = {}  # the rows that SKIP LOCKED could choose in the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
         self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs
         self._clock_readings = list(self._gathered.random_seed.clock_readings)  # the next run gets these times again
+        self._preview: ShardReads | None = None  # serves the reads while they are previewed
+        self._confirmed: list[dict[bytes, None]] | None = None  # the rows without the previewed ones, if there are any
         self._has_guessed = False  # it has taken values of sequences before its first run
 
     async def _run_and_check(self) -> GatherResult:
@@ -211,14 +217,15 @@ class CodeExecutor(ExternalExecutor):
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
         rows = [list(table_rows) for table_rows in self._rows]
-        self._peeked = {table: packed for table, (_, packed) in self._discovery.peeked.items()}
-        for table, peeked in self._peeked.items():
+        self._peeked = dict(self._discovery.peeked)
+        for table, (_, peeked) in self._peeked.items():
             rows[table] = peeked + rows[table]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
         work.marked_tables = list(self._row_marks)
         work.clock_readings = self._clock_readings
         self._discovery.drawn = set(ranges.blocks())
+        self._discovery.has_previews = self._confirmed is not None
         task = EvaluateCode(EvaluateExternal(work, self._files, self._directory), self._is_external, self._discovery)
         run: CodeResult = await self._reads.compute(task)
         if run.result.is_stale:
@@ -433,6 +440,9 @@ class CodeExecutor(ExternalExecutor):
         If SKIP LOCKED has chosen rows that are all taken, or one that has changed, it reads nothing, and returns True.
         """
         self._has_new_rows = False
+        if run.may_have_secret_keys and await self._preview_reads(run):
+            return True
+        had_previews = self._drop_previews()
         if run.chosen and not await self._lock_peeked(run.chosen):
             return True
         with_rows = list[int]()
@@ -452,12 +462,54 @@ class CodeExecutor(ExternalExecutor):
         for id in run.result.needed_tables:
             self._require_range_locks()
             await self._write_whole_to_files(self._position(id))
-        self._narrow_runs += int(self._has_new_rows or must_draw_again)
-        self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
-        will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table
+        self._count_run(self._has_new_rows or must_draw_again)
+        will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table or had_previews
         if will_differ or not run.is_complete:
             self._forget_lock_errors()
         return will_differ or bool(run.chosen)
+
+    def _count_run(self, has_missed_rows: bool) -> None:
+        self._narrow_runs += int(has_missed_rows)
+        self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
+
+    async def _preview_reads(self, run: CodeResult) -> bool:
+        """Makes the run's reads without locks, if any would take one. Returns whether the run may have gone astray.
+
+        The next run then gets the rows, and reports the same scans again.
+        """
+        reads = self._reads
+        takes_locks = run.chosen or run.result.dependent_reads or (self._plan.scans and reads.searches is None)
+        if not takes_locks or self._discovery.reads_whole_tables or not isinstance(reads.access, LockingAccess):
+            return False
+        confirmed = self._confirmed or [dict(rows) for rows in self._rows]
+        snapshot = SnapshotAccess(self._gateway.reads, reads.user)
+        snapshot.txn = reads.access.session.txn
+        self._preview = ShardReads(reads.statements, reads.access, reads.user, reads.deadline)
+        self._preview.searches = reads.searches or TxnSnapshotAccess(snapshot, reads.access)
+        try:
+            for planning in sorted({scan.planning for scan in self._plan.scans}):
+                await self._read_scans_of(planning)
+            await self._add_rows(run.result.dependent_reads)
+        finally:
+            self._preview = None
+        if not self._has_new_rows and run.is_complete:
+            return False
+        self._confirmed = confirmed
+        self._count_run(self._has_new_rows)
+        self._discovery.known = self._known
+        self._discovery.peeked = self._peeked  # SKIP LOCKED has locked none of the rows that it has chosen
+        self._forget_lock_errors()
+        return True
+
+    def _drop_previews(self) -> bool:
+        """Drops the rows that were only previewed, and returns whether the last run had any."""
+        confirmed = self._confirmed
+        self._confirmed = None
+        if confirmed is None:
+            return False
+        for table in range(len(self._rows)):
+            self._rows[table] = confirmed[table] if table < len(confirmed) and table not in self._complete else {}
+        return True
 
     def _keep_readings_before(self, run: CodeResult, scans: list[int]) -> bool:
         """Lets the next run repeat only the times from before the first of these scans, which have found rows.
@@ -509,7 +561,8 @@ class CodeExecutor(ExternalExecutor):
             total += count
             if (table := self._position(plan.table.id)) in self._wanted:
                 self._wanted[table] -= count
-            if fetched is None or await self._reads.compute(NewRows(plan.table, self._peeked[table], fetched.packed)):
+            _, peeked = self._peeked[table]
+            if fetched is None or await self._reads.compute(NewRows(plan.table, peeked, fetched.packed)):
                 has_changed = True
         if has_changed:
             self._known = set()
@@ -522,7 +575,8 @@ class CodeExecutor(ExternalExecutor):
         """Offers the next run the free rows that a scan with SKIP LOCKED has peeked at."""
         scan = self._plan.scans[number]
         peeked = self._discovery.peeked
-        if scan.wait == WaitPolicy.SKIP_LOCKED and fetched.packed and scan.table not in self._complete:
+        is_offered = scan.wait == WaitPolicy.SKIP_LOCKED and scan.table not in self._complete and self._preview is None
+        if is_offered and fetched.packed:
             earlier = peeked[scan.table][1] if scan.table in peeked else []
             peeked[scan.table] = scan, earlier + fetched.packed
             self._has_new_rows = True
@@ -566,6 +620,8 @@ class CodeExecutor(ExternalExecutor):
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
         """Returns the rows of the reads, or None if they are too many for memory."""
         try:
+            if self._preview is not None:
+                return await self._preview.fetch(list(map(_without_locks, plans)))
             return await self._reads.fetch(plans)
         except TooLarge as error:
             if not is_overflow(error.info):
@@ -600,3 +656,11 @@ class CodeExecutor(ExternalExecutor):
     def _position(self, id: int) -> int:
         """Returns the position in the plan of the table with this id."""
         return [stored.table.id for stored in self._plan.tables].index(id)
+
+
+def _without_locks(plan: ReadPlan) -> ReadPlan:
+    """Returns the read plan for a snapshot. One that peeks takes no locks anyway."""
+    if plan.context.peeks:
+        return plan
+    fallback = None if plan.fallback is None else _without_locks(plan.fallback)
+    return replace(plan, context=replace(plan.context, at_snapshot=True), fallback=fallback)

@@ -2,10 +2,11 @@
 
 - Keywords and literals for the time and the session get our clock and the client's session.
 - NOTIFY and LOCK TABLE become function calls, which report to the worker.
+- An exception handler passes on the error with which a run stops at a closed table (routines/withholding.py).
 - In a body that may change the schema, the statements with effects are *recorded*: added calls report them, so that
   the gateway can replay them (routines/replay.py, setup/41-replay.sql).
 
-No safety depends on this. What it misses, such as dynamic SQL, is refused when it runs (client/sandbox.py).
+What it misses, such as dynamic SQL, is refused when it runs (client/sandbox.py).
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ _QUOTE = "$txstore$"
 _RECORD = "pg_catalog.txstore_record"
 _MARK = "IF pg_catalog.txstore_mark() THEN END IF"
 _WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
+_PASS_ON_STOP = "IF pg_catalog.txstore_is_stop(SQLERRM) THEN RAISE; END IF;"
+_CATCHING_STOPS = {"others", "object_not_in_prerequisite_state", "'55000'"}
 _TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
 _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
 _DECLARES_TIME = re.compile(
@@ -139,7 +142,7 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
 
     Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions of an IF.
     """
-    body = _with_time_casts(body, returned_time)
+    body = _passing_on_stops(_with_time_casts(body, returned_time))
     edits = []
     statements = list(_statements(body))
     records = may_record and any(
@@ -175,6 +178,20 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
             edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
+
+
+def _passing_on_stops(body: str) -> str:
+    """Lets each exception handler that may catch the error of a closed table raise it again."""
+    tokens = tokenize(body) if "exception" in body.lower() else []
+    words = [token.text for token in tokens]
+    edits = []
+    for at, (before, word) in enumerate(pairwise(words)):
+        if word == "when" and before in ("exception", ";") and "then" in words[at:]:
+            end = words.index("then", at)
+            if _CATCHING_STOPS.intersection(words[at:end]):
+                then = tokens[end]
+                edits.append((then, f"{body[then.start : then.end]}{_EDGE} {_PASS_ON_STOP}{_EDGE}"))
+    return text.StatementText(body, TextKind.QUERY).edited(edits).sql
 
 
 def _with_time_casts(body: str, returned_time: str) -> str:

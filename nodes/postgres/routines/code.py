@@ -116,15 +116,14 @@ class Discovery(msgspec.Struct, array_like=True):
     # None until the code may have to catch such an error.
     lock_errors: dict[int, str] | None = None
     is_guarded: bool = False  # see withholding.py
-    # The names of tables that a guarded statement need not close. Its caller has no code, and its own plan scans them.
-    never_closed: set[str] = set()
+    open_writes: dict[str, set[str]] = {}  # by the table's name, the events such as INSERT that stop no guarded run
     closed_lookups: dict[bytes, list[Lookup]] = {}  # see `NestedPlanner`; they are read if their hash is `known`
+    has_previews: bool = False  # some rows are not locked yet, so the run asks again for those that conflict
     stops: int = 0  # the number of runs that have met a closed table or a gate
 
     def open_tables(self, plan: GatherPlan) -> set[str]:
-        """Returns the names of the tables that a guarded run may scan, even if its caller may not read them."""
-        whole = {stored.table.name for at, stored in enumerate(plan.tables) if is_read_whole(at, self.known)}
-        return whole | self.never_closed
+        """Returns the names of the tables that are read whole, so that a guarded run may scan them."""
+        return {stored.table.name for at, stored in enumerate(plan.tables) if is_read_whole(at, self.known)}
 
     def read_lookups(self) -> list[Lookup]:
         """Returns the lookups in closed tables whose rows the run has."""
@@ -173,6 +172,9 @@ class CodeResult(msgspec.Struct, array_like=True):
     readings_before_tables: int | None = None
     has_unrepeatable_values: bool = False  # the next run would draw others
     has_met_closed_table: bool = False  # it has stopped there, and so cannot count (withholding.py)
+    # It has had rows that its caller may not read, and has gone on where it lacked others. So the keys that it has
+    # looked for may be secrets which the real run would never use.
+    may_have_secret_keys: bool = False
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -243,7 +245,6 @@ class _Run(Evaluation):
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
         self._with_rows = [stored.table for at, stored in enumerate(plan.tables) if at in whole or self._work.rows[at]]
-        self._closed_ids: list[str] = []  # those of the closed tables and the gates
         self._written = [] if discovery.is_replayed else self._written
         if not all(database.entries.table(event.trigger) for event in discovery.events):
             return outcome
@@ -255,16 +256,16 @@ class _Run(Evaluation):
         outcome.notices = self._recorder.notices
         outcome.seq_starts = self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
-            dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code)
-            dependencies.add(self._locked_ids, self._before, whole, self._closed_ids)
+            dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
+            dependencies.add(self._locked_ids, self._before, whole)
             if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
                 written = [plan.tables[at].table.name for at in plan.written]
                 drawn = [sequence.name for sequence, count in plan.sequences if count]
                 outcome.footprint = Footprint(written, drawn, discovery.exact_keys)
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
-                dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code)
-                dependencies.add([], self._before, whole, self._closed_ids)
+                dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
+                dependencies.add([], self._before, whole)
         return outcome
 
     # -- before the statement
@@ -288,11 +289,6 @@ class _Run(Evaluation):
             words = set[str]().union(*[routines.names_in(routine.script) for routine in self._code])
             if words == earlier_words:
                 break
-        if not database.is_admin:
-            written = {self._plan.tables[at].table.name for at in self._plan.written}
-            if self._discovery.is_block or withholding.has_own_code(database, reached, written):
-                self._discovery.is_guarded = True
-                self._discovery.never_closed = set()
         may_run_ddl = (
             self._discovery.is_block or "execute" in words or any(is_recorded(routine.script) for routine in self._code)
         )
@@ -309,7 +305,15 @@ class _Run(Evaluation):
         )
         self._may_use_any_entry = may_use_any
         # For a statement that names pg_catalog, `referenced` returns all entries.
-        database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())])
+        usable = [*reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())]
+        database.load([*entries, *usable])
+        written = {self._plan.tables[at].table.name for at in self._plan.written}
+        has_own_code = not database.is_admin and (
+            self._discovery.is_block or withholding.has_own_code(database, reached, written)
+        )
+        self._discovery.is_guarded |= has_own_code
+        is_dynamic = "execute" in words | in_text
+        self._guard = withholding.Guard(database, usable if is_dynamic else reached, self._with_rows, has_own_code)
         database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
         self._refuse_broken_parts()
         self._ids = {obj.name: id for id, obj in database.objects().items()}
@@ -446,20 +450,30 @@ class _Run(Evaluation):
         """
         database = self._database
         discovery = self._discovery
-        if not discovery.is_guarded or not any(withholding.is_withheld(database, table) for table in self._with_rows):
+        guard = self._guard
+        if not discovery.is_guarded or not guard.has_withheld_rows:
             return
+        plan = self._plan
         loaded = list(filter(None, map(database.entries.table, self._ids)))
         gates = {} if discovery.has_run_ddl else withholding.gates(discovery.read_lookups(), loaded)  # DDL sees gates
-        # PostgreSQL checks a foreign key with ONLY, which passes any gate.
-        for reference in self._plan.references:
-            for at in (reference.child, reference.parent) if reference.key.name in discovery.exact_keys else ():
-                gates.pop(self._plan.tables[at].table.name, None)
-        open_tables = discovery.open_tables(self._plan)
-        names = [table.name for table in loaded if withholding.is_withheld(database, table)]
-        if closing := {self._ids[name]: gates.get(name) for name in names if name not in open_tables}:
-            database.count_dead_entries(len(closing) + 10 * len(gates))
-            encoded = quote_literal(msgspec.json.encode(closing).decode())
-            self._closed_ids = self._aside(f"CALL txstore_close_tables({encoded}, NULL)")[0][0].split()
+        # PostgreSQL checks a foreign key with ONLY, which passes any gate. It may then miss a child. If it misses a
+        # parent, its error ends the run, unless a handler catches that.
+        catches = any(routines.may_catch_violations(database.entries, script) for script in self._texts())
+        names = guard.tables
+        for reference in [reference for reference in plan.references if reference.key.name in discovery.exact_keys]:
+            child = plan.tables[reference.child].table
+            parent = plan.tables[reference.parent].table
+            if child.name in names or parent.name in names:
+                names |= {child.name, parent.name}
+            if reference.parent in plan.written:
+                gates.pop(child.name, None)
+            if catches:
+                gates.pop(parent.name, None)
+        names = names & self._ids.keys()
+        closing = {self._ids[name]: gates.get(name) for name in names - discovery.open_tables(plan)}
+        open_writes = {self._ids[name]: discovery.open_writes.get(name, set()) for name in names}
+        if names:
+            guard.closed_ids = self._aside(guard.close(closing, open_writes))[0][0].split()
 
     # -- after the statement
 
@@ -490,8 +504,8 @@ class _Run(Evaluation):
         except StoreError:  # a plan that stays cached could later run without being reported
             connection.close()
             raise
-        if self._closed_ids:
-            self._aside(f"CALL txstore_reopen_tables({_ids(self._closed_ids)}); SELECT")
+        if self._guard.closed_ids:
+            self._aside(f"CALL txstore_reopen_tables({_ids(self._guard.closed_ids)}); SELECT")
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
         peeked = self._discovery.peeked
         self._discovery.peeked = {}
@@ -596,7 +610,9 @@ class _Dependencies:
         recorder: Recorder,
         outcome: CodeResult,
         code: list[TableDef],
+        guard: withholding.Guard,
     ) -> None:
+        self._guard = guard
         self._database = database
         self._work = work
         self._recorder = recorder
@@ -612,17 +628,19 @@ class _Dependencies:
         outcome.may_catch_lock_errors = any(map(routines.may_catch_lock_errors, scripts))
         outcome.lock_timeout_ms = lock_timeout_ms(code, effects.assigned_values(database.connection, "lock_timeout"))
 
-    def add(self, locked_ids: list[str], before: list[Result], whole: set[int], closed_ids: list[str]) -> None:
+    def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
         """Extends the outcome's plan by what the run has reported, and decides whether the run is complete.
 
         `locked_ids` are the sequences that it has used. `before` has the earlier rows of the written tables. The run
-        has had all rows of the tables at the positions `whole`, and could not scan the relations with `closed_ids`.
+        has had all rows of the tables at the positions `whole`.
         """
         planner = self._planner
         outcome = self._outcome
         discovery = self._discovery
         assumed = _assumptions(self._plan, discovery)
-        statements, has_met_closed_table = _until_closed_table(self._permitted(self._statements()), closed_ids)
+        statements = self._permitted(self._statements())
+        stops = [at for at, (statement, _) in enumerate(statements) if self._guard.stops(statement)]
+        statements = statements[: stops[0] + 1] if stops else statements
         planner.closed = self._closed_tables([statement for statement, _ in statements])
         versions = self._versions()
         planner.known = set(discovery.known)
@@ -635,11 +653,10 @@ class _Dependencies:
         readings_before = list(self._recorder.readings_before.values())
         for (statement, executions), readings in zip(statements, readings_before, strict=False):
             planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
-        if has_met_closed_table and not self._may_open_by_keys():
-            planner.add_scans(statements[-1][0], None, readings_before[len(statements) - 1])
+        if stops:
+            self._pass_stop(statements[-1][0], readings_before[stops[0]])
         planner.finish()
         discovery.closed_lookups = discovery.closed_lookups | planner.closed_lookups
-        discovery.stops += has_met_closed_table
         self._add_sequences(locked_ids)
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
         discovery.is_replayed = self._recorder.changes_schema
@@ -652,7 +669,8 @@ class _Dependencies:
         outcome.readings_before_tables = min(readings_before, default=None)
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
         outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
-        outcome.has_met_closed_table = has_met_closed_table
+        outcome.has_met_closed_table = bool(stops)
+        outcome.may_have_secret_keys = self._guard.has_withheld_rows and not discovery.is_guarded
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
@@ -765,13 +783,27 @@ class _Dependencies:
             database, self._recorder.query
         ):
             discovery.is_guarded = True
-            discovery.never_closed = {entry.name for entry in map(database.entry_of, self._recorder.outermost) if entry}
         if not discovery.is_guarded:
             return set()
         ids = {id for statement in statements for id in withholding.scanned_ids(statement)}
         scanned = filter(None, map(database.entry_of, ids))
-        withheld = {table.name for table in scanned if withholding.is_withheld(database, table)}
-        return withheld - discovery.open_tables(self._plan)
+        return ({table.name for table in scanned} & self._guard.tables) - discovery.open_tables(self._plan)
+
+    def _pass_stop(self, statement: Node, clock_readings: int) -> None:
+        """Adds what the next run needs in order to pass the statement at which this one has stopped."""
+        planner = self._planner
+        discovery = self._discovery
+        if self._guard.stops_scan(statement):
+            if not self._may_open_by_keys():
+                planner.add_scans(statement, None, clock_readings)
+            discovery.stops += 1
+        positions = {stored.table.name: at for at, stored in enumerate(planner.plan.tables)}
+        for id, write in self._guard.stopped_writes(statement):
+            if table := self._database.entry_of(id):
+                events = withholding.events_of(write) | discovery.open_writes.get(table.name, set())
+                discovery.open_writes = discovery.open_writes | {table.name: events}
+                if withholding.may_be_duplicate(self._database, planner.plan.tables[positions[table.name]], write):
+                    planner.add_table(positions[table.name], clock_readings)
 
     def _may_open_by_keys(self) -> bool:
         """Returns whether the run has found new keys, which may let the next one pass where this one has stopped."""
@@ -828,15 +860,23 @@ class _Dependencies:
 
     def _exact_keys(self) -> set[str]:
         """Returns the foreign keys that PostgreSQL must check itself, after each nested statement. A check after the
-        whole statement is too late if a handler or a later write could mend the violation.
+        whole statement is too late if a handler or a later write could mend the violation, or if code could go on
+        with withheld rows.
         """
         names = set()
         operations = self._planner.operations
         for reference in _immediate_keys(self._planner.plan, self._discovery):
             may_catch = self._catches and (reference.child in operations or reference.parent in operations)
-            if may_catch or self._planner.may_mend(reference):
+            if may_catch or self._planner.may_mend(reference) or self._may_withhold(reference):
                 names.add(reference.key.name)
         return names
+
+    def _may_withhold(self, reference: ForeignKeyRef) -> bool:
+        """Returns whether the error of this foreign key may be all that keeps withheld rows from the caller."""
+        if not self._guard.has_withheld_rows or not self._planner.may_violate(reference):
+            return False
+        written = self._planner.operations.keys() & {reference.child, reference.parent}
+        return any(self._planner.plan.tables[at].table.name in self._guard.tables for at in written)
 
     def _add_conflicts(self, versions: dict[int, list[loader.FetchedRow]] | None, before: list[Result]) -> None:
         """Adds reads for the rows that a unique index or an exact foreign key would find, because no plan shows these.
@@ -854,6 +894,7 @@ class _Dependencies:
         for number, (at, new) in enumerate(versions.items()):
             stored = plan.tables[at]
             is_comparable = new and before and not self._work.is_dry_run and not stored.table.has_hidden_key
+            is_comparable = is_comparable and not self._discovery.has_previews
             old = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_comparable else []
             deltas = as_changes(stored, old, new)
             keys = {rows.key_of(stored.table, fetched.row) for fetched in old}
@@ -886,16 +927,6 @@ class _Dependencies:
         outcome.entries = list(
             dict.fromkeys(outcome.entries + [(entry.name, entry.id, entry.version) for entry in used + self._code])
         )
-
-
-def _until_closed_table(
-    statements: list[tuple[Node, Executions]], closed_ids: list[str]
-) -> tuple[list[tuple[Node, Executions]], bool]:
-    """Returns the statements up to the first one that scans a closed table or a gate, and whether there is one."""
-    for at, (statement, _) in enumerate(statements if closed_ids else ()):
-        if not withholding.scanned_ids(statement).isdisjoint(closed_ids):
-            return statements[: at + 1], True
-    return statements, False
 
 
 def _immediate_keys(plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:

@@ -69,7 +69,7 @@ class Recorder(Sandbox):
     - `versions` has the table's position and the text of each written row, or is None if they were too many.
     - `functions` has the ids of the functions that were called.
     - `physical` has the queries with system columns or TABLESAMPLE.
-    - `query` is the parse tree of the client's own statement, and `outermost` has the ids of the relations in its plan.
+    - `query` is the parse tree of the client's own statement.
     - `notices` has the messages for the client.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
       adds to that list during the run.
@@ -82,7 +82,6 @@ class Recorder(Sandbox):
         self.readings_before_writes: int | None = None  # the same for the first version
         self.is_last_plan_new = False
         self.query = ""
-        self.outermost: list[str] = []
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
         # The role and the number that a probe has reported for the plan that will follow. The key is the length of the
@@ -129,8 +128,6 @@ class Recorder(Sandbox):
             return "the time 'now' at this place in a function or a DO block: use now()"
         if title == PARSED and not stack:
             self.query = self.query or tree
-        elif title == PLANNED and not stack:
-            self.outermost = relations_in(tree)
         if title == PLANNED:
             self._on_plan(tree, stack)
         elif utility_of(tree) == "CALLSTMT":  # its arguments have no plan

@@ -4,13 +4,18 @@ A SECURITY DEFINER function may return a secret unless it finds a row, such as a
 missing. The run's result is dropped, but its caller could sleep or lock a row by the secret.
 
 So a statement is *guarded* if the caller can compute with such results: in a DO block, in an object that it owns,
-or in an expression of its text. As soon as a run has any row that the caller may not read, all such tables are *closed*
-until they are read whole. PostgreSQL reports a plan that scans a closed table, and then refuses to start it.
+or in an expression of its text. As soon as a run has any row that is *withheld* from the caller, the tables that the
+code of other roles may use are *closed* until they are read whole. PostgreSQL reports a plan that scans a closed table,
+and then refuses to start it. A table stays open if the caller may read, insert and delete its rows, because the caller
+could then take them away itself.
 
 A table that was read by some keys stays open, but gets a *gate*: an empty and closed child table, whose CHECK excludes
 these keys. PostgreSQL leaves the gate out of a plan only if it can prove that the scan needs no other keys.
 
-*Invariant*: in a guarded run that has withheld rows, no scan of a withheld table starts unless it has all its rows.
+A constraint can withhold a secret too, by its error. So the run also stops at the first INSERT, UPDATE or DELETE of
+each of these tables. The next run checks the foreign keys itself, and has the whole table if a key may be a duplicate.
+
+*Invariant*: a guarded run with withheld rows neither scans nor writes these tables unless it has the rows for that.
 """
 
 from __future__ import annotations
@@ -18,13 +23,17 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Container, Iterable
+from functools import cached_property
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.routines.recorder import functions_in
-from nodes.sql import tree
-from nodes.sql.gather.nested import Lookup
+from nodes.sql import routines, tree
+from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.nested import KeyValues, Lookup, assigned_columns, writes_in
+from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
-from nodes.sql.tree import CoercionForm, Node, RTEKind
+from nodes.sql.tree import CmdType, CoercionForm, Node, OnConflictAction, RTEKind
 from txstore.protocol.roles import ADMIN
 
 MAX_KEYS = 200  # of a gate; each planning compares its constants with all of them
@@ -34,6 +43,70 @@ _BYPASSES_GATES = re.compile(r"\bpg_inherits\b|(?:\b(?:from|join|update|into|usi
 _SLEEPS = {"2626", "3935", "3936"}  # the ids of pg_sleep, pg_sleep_for and pg_sleep_until
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _PASSIVE = {"TARGETENTRY", "VAR", "CONST", "AGGREF"}  # these nodes only hand on the columns of a result
+_NEW_KEY = re.compile(r"(\w+\.)?(nextval|gen_random_uuid|uuidv[47]|uuid_generate_v(1|1mc|4))")
+_EVENTS = {CmdType.CMD_INSERT: "INSERT", CmdType.CMD_UPDATE: "UPDATE", CmdType.CMD_DELETE: "DELETE"}
+_ALL_EVENTS = frozenset(_EVENTS.values())
+
+
+class Guard:
+    """Knows which tables one run must close if it is guarded, and where that has stopped it.
+
+    `reached` has the entries that the statement may use, and `with_rows` the tables of which the run has rows.
+    `has_own_code` says whether the caller has code among these entries, or sends a DO block. After `close`,
+    `closed_ids` has the ids of the closed tables and the gates.
+    """
+
+    def __init__(
+        self, database: EmbeddedDatabase, reached: list[TableDef], with_rows: list[TableDef], has_own_code: bool
+    ) -> None:
+        self._database = database
+        self._reached = reached
+        self._has_own_code = has_own_code
+        self.has_withheld_rows = any(_lacks_privilege(database, table, ["SELECT"]) for table in with_rows)
+        self.closed_ids: list[str] = []
+        self._stopping_events: dict[str, frozenset[str]] = {}  # by the id of the table
+
+    @cached_property
+    def tables(self) -> set[str]:
+        """Returns the names of the tables that the code of other roles may use, and that the caller does not control.
+
+        A view counts as such code only if the caller's code can query it. The rows of the statement's own plan are
+        complete before any run has withheld rows.
+        """
+        database = self._database
+        kinds = (*ROUTINES, EntryKind.VIEW) if self._has_own_code else ROUTINES
+        foreign = [entry for entry in self._reached if entry.kind in kinds and not _is_own(database, entry)]
+        is_dynamic = any("execute" in routines.names_in(entry.script) for entry in foreign if entry.kind in ROUTINES)
+        used = self._reached if is_dynamic else database.with_named(foreign)
+        return {entry.name for entry in used if entry.kind == EntryKind.TABLE and not _is_controlled(database, entry)}
+
+    def close(self, gates: dict[str, list[KeyValues] | None], open_writes: dict[str, set[str]]) -> str:
+        """Returns the call that closes tables, and whose result is to become `closed_ids`.
+
+        `gates` maps the id of each table to close to its lookups, or to None if it gets no gate. A write to a table
+        whose id is in `open_writes` stops the run, unless its event is listed there.
+        """
+        self._stopping_events = {id: _ALL_EVENTS - events for id, events in open_writes.items()}
+        writes = {id: " OR ".join(sorted(events)) for id, events in self._stopping_events.items() if events}
+        self._database.count_dead_entries(len(gates) + 2 * len(writes) + 10 * sum(map(bool, gates.values())))
+        return f"CALL txstore_close_tables({as_json(gates)}, {as_json(writes)}, NULL)"
+
+    def stops(self, statement: Node) -> bool:
+        """Returns whether the run stops at this plan."""
+        return self.stops_scan(statement) or bool(self.stopped_writes(statement))
+
+    def stops_scan(self, statement: Node) -> bool:
+        """Returns whether a plan scans a closed table or a gate."""
+        return bool(self.closed_ids) and not scanned_ids(statement).isdisjoint(self.closed_ids)
+
+    def stopped_writes(self, statement: Node) -> list[tuple[str, Node]]:
+        """Returns the MODIFYTABLE nodes of a plan that stop the run, each with the id of its table."""
+        stopping = self._stopping_events
+        return [(id, write) for id, write in writes_in(statement) if id in stopping and events_of(write) & stopping[id]]
+
+
+def _is_own(database: EmbeddedDatabase, entry: TableDef) -> bool:
+    return database.roles.is_member(database.context.role_id, database.roles.effective(entry.privileges).owner)
 
 
 def has_own_code(database: EmbeddedDatabase, reached: Iterable[TableDef], written: Container[str]) -> bool:
@@ -94,27 +167,34 @@ def _unwrapped(node: Node) -> Node:
             return node
 
 
-def is_withheld(database: EmbeddedDatabase, table: TableDef) -> bool:
-    """Returns whether the entry is a table that the caller may not read."""
+def _is_controlled(database: EmbeddedDatabase, table: TableDef) -> bool:
+    """Returns whether the caller may read, insert and delete the rows of the table, and of its parents and children."""
+    entries = database.entries
+    related = [entries.by_name[name] for key in entries.foreign_keys(table) for name in key.depends_on[:2]]
+    return not any(_lacks_privilege(database, other, ["SELECT", "INSERT", "DELETE"]) for other in (table, *related))
+
+
+def _lacks_privilege(database: EmbeddedDatabase, table: TableDef, privileges: list[str]) -> bool:
     entries = database.entries
     if table.kind != EntryKind.TABLE or (current := entries.table(table.name)) is None:
         return False
-    return not database.roles.holds(database.context.role_id, "SELECT", current, entries.database)
+    role = database.context.role_id
+    return not all(database.roles.holds(role, privilege, current, entries.database) for privilege in privileges)
 
 
-def gates(lookups: list[Lookup], loaded: list[TableDef]) -> dict[str, list[dict[str, list[int | str]]]]:
+def gates(lookups: list[Lookup], loaded: list[TableDef]) -> dict[str, list[KeyValues]]:
     """Returns the `Lookup.values` of each table that can get a gate, given all entries that the code may use."""
     if not lookups:
         return {}
     if any(_BYPASSES_GATES.search(entry.script) for entry in loaded if entry.kind in (*ROUTINES, EntryKind.VIEW)):
         return {}
-    by_table: dict[str, list[dict[str, list[int | str]]]] = {}
+    by_table: dict[str, list[KeyValues]] = {}
     for lookup in lookups:
         by_table.setdefault(lookup.table, []).append(lookup.values)
     return {name: group for name, group in by_table.items() if sum(map(_key_count, group)) <= MAX_KEYS}
 
 
-def _key_count(values: dict[str, list[int | str]]) -> int:
+def _key_count(values: KeyValues) -> int:
     return math.prod(map(len, values.values()))
 
 
@@ -123,3 +203,35 @@ def scanned_ids(statement: Node) -> set[str]:
     nodes = tree.walk([statement["planTree"], statement["subplans"]])
     ranges = [statement["rtable"][int(node["scanrelid"]) - 1] for node in nodes if node.get("scanrelid", "0") != "0"]
     return {item["relid"] for item in ranges if item["rtekind"] == RTEKind.RTE_RELATION}
+
+
+def events_of(write: Node) -> set[str]:
+    """Returns the events whose triggers a MODIFYTABLE node may fire."""
+    if write["operation"] == CmdType.CMD_MERGE:
+        return set(_ALL_EVENTS)
+    is_upsert = write["onConflictAction"] == OnConflictAction.ONCONFLICT_UPDATE
+    return {_EVENTS[write["operation"]], *(["UPDATE"] if is_upsert else [])}
+
+
+def may_be_duplicate(database: EmbeddedDatabase, stored: IndexedTable, write: Node) -> bool:
+    """Returns whether a MODIFYTABLE node may write a unique key that another row has.
+
+    It cannot if it leaves the key alone, or takes a part of it from a sequence or a new UUID.
+    """
+    table = stored.table
+    keys = [set(detail.columns) for detail in map(detail_of, stored.indexes) if detail.is_unique]
+    keys += [] if table.has_hidden_key else [set(table.primary_key)]
+    if write["operation"] == CmdType.CMD_UPDATE:
+        computed = {column for column in table.visible if table.columns[column].is_generated}
+        return any(key & (assigned_columns(table, write) | computed) for key in keys)
+    if write["operation"] == CmdType.CMD_INSERT:
+        values = zip(table.visible, write["lefttree"]["targetlist"] or (), strict=False)
+        generated = {column for column, target in values if _is_new_key(database, _unwrapped(target["expr"]))}
+        return not all(key & generated for key in keys)
+    return write["operation"] == CmdType.CMD_MERGE and bool(keys)
+
+
+def _is_new_key(database: EmbeddedDatabase, value: Node) -> bool:
+    if value[""] != "FUNCEXPR":
+        return bool(value[""] == "NEXTVALUEEXPR")
+    return not database.entry_of(value["funcid"]) and bool(_NEW_KEY.fullmatch(database.function(value["funcid"])))

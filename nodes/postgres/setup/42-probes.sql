@@ -68,10 +68,23 @@ DECLARE name text := 'pg_catalog.txstore_gate_' || target::oid; gate oid; condit
     RETURN gate;
 END $$;
 
+CREATE FUNCTION pg_catalog.txstore_stop_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    RAISE object_not_in_prerequisite_state USING MESSAGE = 'txstore_stop_write';
+END $$;
+
+-- Returns whether an error has stopped the run at a closed table. No exception handler may go on then (catalog/bodies.py).
+CREATE FUNCTION pg_catalog.txstore_is_stop(message text) RETURNS bool STABLE PARALLEL SAFE LANGUAGE sql
+    RETURN message = ANY(nullif(txstore_real_current_setting('txstore.stops', true), '')::text[]);
+
 -- Takes the lookups of each table by its id, and gives it a gate. It closes a table that has null instead, so that
 -- PostgreSQL plans a scan but does not start it. `ids` lacks a materialized view that was unfilled before.
-CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
+-- `writes` has the events, such as INSERT OR DELETE, at which each table stops the run.
+CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, writes jsonb, OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE each record; BEGIN
+    FOR each IN SELECT oid, value FROM jsonb_each_text(writes) JOIN pg_class ON oid = key::oid WHERE relkind = 'r' LOOP
+        EXECUTE format('CREATE TRIGGER " txstore stop" BEFORE %s ON %s EXECUTE FUNCTION txstore_stop_write()',
+            each.value, each.oid::regclass);
+    END LOOP;
     FOR each IN SELECT oid, relkind, value FROM jsonb_each(tables) JOIN pg_class ON oid = key::oid WHERE relispopulated LOOP
         IF each.value = 'null' OR each.relkind <> 'r' THEN
             UPDATE pg_class SET relispopulated = false WHERE oid = each.oid;
@@ -80,6 +93,9 @@ CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, OUT ids text) SEC
             ids := concat_ws(' ', ids, txstore_gate(each.oid, each.value));
         END IF;
     END LOOP;
+    PERFORM txstore_real_set_config('txstore.stops', array_append(ARRAY(
+        SELECT format('materialized view "%s" has not been populated', relname)
+        FROM pg_class WHERE oid = ANY(string_to_array(ids, ' ')::oid[])), 'txstore_stop_write')::text, true);
 END $$;
 
 CREATE PROCEDURE pg_catalog.txstore_reopen_tables(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql

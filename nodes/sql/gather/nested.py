@@ -54,12 +54,14 @@ class Execution(NamedTuple):
 # has printed them. It is None if the executions are not known.
 type Executions = Mapping[tuple[str, ...], Execution] | None
 
+type KeyValues = dict[str, list[int | str]]  # the values of some columns, by their names
+
 
 class Lookup(NamedTuple):
     """Stands for all rows of a table in which each of the named columns has one of its `values`."""
 
     table: str
-    values: dict[str, list[int | str]]
+    values: KeyValues
 
 
 class NestedPlanner(GatherPlanner):
@@ -101,31 +103,16 @@ class NestedPlanner(GatherPlanner):
 
         Call it before `add_scans`. Raises BadRequest.
         """
-        for statement in statements:
-            for node in [statement["planTree"], *(statement["subplans"] or ())]:
-                if node and node[""] == "MODIFYTABLE":
-                    table = self._entry_of(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"])
-                    if table is not None and table.kind == EntryKind.TABLE:
-                        operations = self.operations.setdefault(self._table_index(table), set())
-                        operations.add(node["operation"])
-                        if node["onConflictAction"] == OnConflictAction.ONCONFLICT_UPDATE:
-                            operations.add(CmdType.CMD_UPDATE)
-                        self.has_upserts |= node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE
-                        self._add_assigned(table, node)
+        for id, node in [write for statement in statements for write in writes_in(statement)]:
+            table = self._entry_of(id)
+            if table is not None and table.kind == EntryKind.TABLE:
+                operations = self.operations.setdefault(self._table_index(table), set())
+                operations.add(node["operation"])
+                if node["onConflictAction"] == OnConflictAction.ONCONFLICT_UPDATE:
+                    operations.add(CmdType.CMD_UPDATE)
+                self.has_upserts |= node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE
+                self._assigned |= {(self._table_index(table), column) for column in assigned_columns(table, node)}
         self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
-
-    def _add_assigned(self, table: TableDef, node: Node) -> None:
-        """Records the columns that a MODIFYTABLE node may update.
-
-        It goes through the entry's columns, because code that changes the schema may have columns which the entry
-        lacks.
-        """
-        numbers = [
-            number for column_numbers in node["updateColnosLists"] or () for number in tree.numbers(column_numbers)
-        ]
-        for number, column in enumerate(table.visible, 1):
-            if number in numbers or node["operation"] == CmdType.CMD_MERGE:
-                self._assigned.add((self._table_index(table), column))
 
     def may_mend(self, key: ForeignKeyRef) -> bool:
         """Returns whether one write of the run may have violated the foreign key, and a later one mended that.
@@ -148,6 +135,14 @@ class NestedPlanner(GatherPlanner):
         # Inserts alone or deletes alone can only do both if the table refers to itself.
         if operation in (CmdType.CMD_INSERT, CmdType.CMD_DELETE):
             return key.child == key.parent
+        return self._assigns(key)
+
+    def may_violate(self, key: ForeignKeyRef) -> bool:
+        """Returns whether the run inserts a child of the foreign key, deletes a parent, or updates its columns."""
+        inserts = CmdType.CMD_INSERT in self.operations.get(key.child, ())
+        return inserts or CmdType.CMD_DELETE in self.operations.get(key.parent, ()) or self._assigns(key)
+
+    def _assigns(self, key: ForeignKeyRef) -> bool:
         columns = [(key.child, column) for column in key.detail.columns]
         return not self._assigned.isdisjoint(columns + [(key.parent, column) for column in key.detail.parent_columns])
 
@@ -368,6 +363,24 @@ class NestedPlanner(GatherPlanner):
                     other_scan.writes = other_scan.writes or scan.writes
         if not self.peeks_all and (top_n := collector.top_n_skip_locked(nodes)):
             _take_first(collector.scans[top_n.scan], top_n)
+
+
+def writes_in(statement: Node) -> list[tuple[str, Node]]:
+    """Returns the MODIFYTABLE nodes of a plan, each with the id of its relation."""
+    tops = [statement["planTree"], *(statement["subplans"] or ())]
+    nodes = [node for node in tops if node and node[""] == "MODIFYTABLE"]
+    return [(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"], node) for node in nodes]
+
+
+def assigned_columns(table: TableDef, write: Node) -> set[int]:
+    """Returns the positions of the columns that a MODIFYTABLE node may update.
+
+    It goes through the entry's columns, because code that changes the schema may have columns which the entry lacks.
+    """
+    if write["operation"] == CmdType.CMD_MERGE:
+        return set(table.visible)
+    numbers = {number for listed in write["updateColnosLists"] or () for number in tree.numbers(listed)}
+    return {column for number, column in enumerate(table.visible, 1) if number in numbers}
 
 
 def is_read_whole(table: int, known: set[bytes]) -> bool:

@@ -1,4 +1,4 @@
-"""What another role's function returns on too few rows reaches no code of its caller (decision 021)."""
+"""A caller learns nothing from what another role's function does on too few rows (decision 021)."""
 
 from __future__ import annotations
 
@@ -30,6 +30,12 @@ SCHEMA = r"""
     CREATE VIEW released AS SELECT * FROM secrets WHERE id NOT IN (TABLE embargoes);
     CREATE FUNCTION ticket() RETURNS int SECURITY DEFINER LANGUAGE sql AS 'SELECT hashtext(gen_random_uuid()::text)';
     CREATE TABLE marks (id int PRIMARY KEY); INSERT INTO marks SELECT generate_series(0, 255);
+    CREATE TABLE notices (pin int PRIMARY KEY); INSERT INTO notices VALUES (42); GRANT SELECT ON notices TO PUBLIC;
+    CREATE TABLE shown (pin int PRIMARY KEY, times int); INSERT INTO shown VALUES (42, 1);
+    CREATE TABLE permits (pin int PRIMARY KEY); INSERT INTO permits VALUES (43), (99);
+    CREATE TABLE accesses (id serial PRIMARY KEY, pin int REFERENCES permits);
+    CREATE TABLE holds (pin int PRIMARY KEY); INSERT INTO holds VALUES (42), (43);
+    CREATE TABLE reasons (pin int REFERENCES holds); INSERT INTO reasons VALUES (42);
     GRANT SELECT ON released TO PUBLIC; GRANT ALL ON marks TO PUBLIC; GRANT CREATE ON SCHEMA public TO prober
 """
 
@@ -47,11 +53,11 @@ def prober(server):
         root.execute("DROP DATABASE withheld WITH (FORCE)")
 
 
-def is_locked(server, table: str, id: int) -> bool:
+def is_locked(server, table: str, id: int, key: str = "id") -> bool:
     with server.connect(dbname="withheld") as other:
         other.execute("SET default_transaction_isolation = serializable")  # this also locks a key without a row
         try:
-            other.execute(f"SELECT FROM {table} WHERE id = {id} FOR UPDATE NOWAIT")
+            other.execute(f"SELECT FROM {table} WHERE {key} = {id} FOR UPDATE NOWAIT")
         except psycopg.errors.LockNotAvailable:
             return True
     return False
@@ -71,6 +77,76 @@ def test_a_block_cannot_lock_a_row_by_a_withheld_value(server, prober, secret):
         prober.execute(f"""DO $$ DECLARE n int; BEGIN
             IF is_known(2) THEN {secret}; PERFORM FROM marks WHERE id = n; END IF; END $$""")
         assert (is_locked(server, "marks", 0), is_locked(server, "marks", 42)) == (True, False)
+
+
+# Each of these withholds the pin 42, and lets the pin 43 pass.
+CONDITIONS = {
+    "a table that the caller may only read": "IF EXISTS (SELECT FROM notices WHERE pin = p) THEN RETURN 0; END IF",
+    "a duplicate key": "INSERT INTO shown VALUES (p, 1)",
+    "an upsert": """INSERT INTO shown VALUES (p, 1) ON CONFLICT (pin) DO UPDATE SET times = 2 RETURNING times INTO n;
+        IF n > 1 THEN RETURN 0; END IF""",
+    "an insert after an update": "UPDATE shown SET times = 1 WHERE pin = 0; INSERT INTO shown VALUES (p, 1)",
+    "a missing parent": "INSERT INTO accesses (pin) VALUES (p)",
+    "a remaining child": "DELETE FROM holds WHERE pin = p",
+    "a handler for all errors": """BEGIN SELECT id INTO STRICT n FROM embargoes WHERE id = p - 40; RETURN 0;
+        EXCEPTION WHEN division_by_zero THEN RETURN 0; WHEN OTHERS THEN END""",
+}
+
+
+def define_reveal(owner, condition: str, ending: str) -> None:
+    owner.execute(f"""CREATE OR REPLACE FUNCTION reveal(n int) RETURNS int SECURITY DEFINER LANGUAGE plpgsql AS $$
+        DECLARE p int := (SELECT pin FROM secrets WHERE id = n); BEGIN
+            IF p IS NULL THEN RETURN 0; END IF; {CONDITIONS[condition]}; {ending}; END $$""")
+
+
+@pytest.mark.parametrize("condition", CONDITIONS)
+def test_a_block_gets_no_value_that_a_row_or_a_constraint_withholds(server, owner, prober, condition):
+    define_reveal(owner, condition, "RETURN p")
+    for id, is_revealed in (2, False), (3, True):
+        with prober.transaction(force_rollback=True):
+            prober.execute(f"""DO $$ DECLARE n int; BEGIN n := reveal({id}); PERFORM FROM marks WHERE id = n;
+                EXCEPTION WHEN integrity_constraint_violation THEN END $$""")
+            assert is_locked(server, "marks", 40 + id) == is_revealed
+
+
+@pytest.mark.parametrize("condition", CONDITIONS)
+@pytest.mark.parametrize(
+    ("level", "use"),
+    [
+        ("SERIALIZABLE", "PERFORM FROM marks WHERE id = p + 1000"),
+        ("READ COMMITTED", "INSERT INTO marks VALUES (p + 1000)"),
+    ],
+)
+def test_a_plain_call_locks_no_key_in_a_branch_that_it_does_not_take(server, owner, prober, condition, level, use):
+    define_reveal(owner, condition, f"{use}; RETURN p")
+    with server.connect(dbname="withheld") as holder, holder.transaction(force_rollback=True):
+        holder.execute("INSERT INTO marks VALUES (1042), (1043)")
+        outcomes = []
+        for id in 2, 3:
+            prober.execute(f"BEGIN ISOLATION LEVEL {level}; SET LOCAL lock_timeout = '50ms'")
+            try:
+                outcomes.append(prober.execute(f"SELECT reveal({id})").fetchone()[0])
+            except psycopg.IntegrityError:
+                outcomes.append(0)
+            except psycopg.errors.LockNotAvailable:
+                outcomes.append("waits")
+            prober.execute("ROLLBACK")
+    assert outcomes == [0, "waits"]
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+def test_a_plain_call_locks_only_the_row_that_its_upsert_meets(server, owner, prober, level):
+    define_reveal(owner, "an upsert", "RETURN p")
+    with prober.transaction(force_rollback=True):
+        prober.execute(f"SET TRANSACTION ISOLATION LEVEL {level}")
+        assert prober.execute("SELECT reveal(2)").fetchone() == (0,)
+        assert [is_locked(server, "shown", pin, "pin") for pin in (42, 99)] == [True, False]
+
+
+def test_a_plain_call_locks_all_that_its_last_run_has_read(server, prober):
+    with prober.transaction(force_rollback=True):
+        assert prober.execute("SELECT use_card('O''Neil\\')").fetchone() == (44,)
+        assert [is_locked(server, table, 4) for table in ("secrets", "embargoes")] == [True, True]
 
 
 def test_a_function_of_the_caller_cannot_either(server, prober):
@@ -195,6 +271,14 @@ def test_a_guarded_call_does_what_it_does_for_a_superuser(owner, prober, body, l
             outcomes.append([connection.execute(query).fetchone() for query in queries])
     owner.execute("DROP FUNCTION work")
     assert outcomes[0] == outcomes[1]
+
+
+def test_a_guarded_call_reads_no_whole_table_for_a_generated_key_or_a_parent(server, owner, prober):
+    define_reveal(owner, "a missing parent", "RETURN p")
+    with prober.transaction(force_rollback=True):
+        assert prober.execute("SELECT reveal(3) + reveal(3)").fetchone() == (86,)
+        assert not is_locked(server, "accesses", 1000)
+        assert not is_locked(server, "permits", 99, "pin")
 
 
 def test_a_handler_of_a_guarded_call_catches_a_failed_nowait(owner, prober):
