@@ -19,9 +19,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import PostgresConnection, Result, quote_literal
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import IndexedTable

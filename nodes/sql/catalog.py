@@ -8,7 +8,7 @@ change is still filling (`TableDef.job_id`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from itertools import product
 
 from nodes.sql.databases import database_def, next_markers, require_database
@@ -232,18 +232,6 @@ def name_in_catalog(kind: EntryKind, schema_name: str, short_name: str) -> str:
     if kind == EntryKind.SCHEMA:
         return f"{short_name}."
     return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
-
-
-def closure(entries: Iterable[TableDef], follow: Callable[[TableDef], Iterable[TableDef]]) -> list[TableDef]:
-    """Returns the entries together with all that `follow` leads to, directly or not."""
-    reached = {entry.name: entry for entry in entries}
-    pending = list(reached.values())
-    while pending:
-        for entry in follow(pending.pop()):
-            if entry.name not in reached:
-                reached[entry.name] = entry
-                pending.append(entry)
-    return list(reached.values())
 
 
 def _ordered(entries: Iterable[TableDef]) -> list[TableDef]:

@@ -1,4 +1,4 @@
-"""Plans the conversion of the entries that an earlier version has stored (nodes/conversion.py).
+"""Plans the conversion of the entries that an earlier version has stored (nodes/conversion/).
 
 *Invariant*: PostgreSQL never gets an old script that the conversion would change (`EntryConverter.obstacle`).
 """
@@ -11,9 +11,11 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from nodes.conversion import KINDS_WITH_EXPRESSIONS, Converter, Unconvertible, nodes_in
+from nodes.conversion.converter import KINDS_WITH_EXPRESSIONS, Converter
+from nodes.conversion.objects import Unconvertible, nodes_in
 from nodes.grammar import tree_of
-from nodes.sql.catalog import Catalog, closure
+from nodes.graphs import closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.planner import (
     BATCH_ENTRIES,
     MAX_CHANGE_BYTES,

@@ -14,7 +14,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.sql.catalog import Catalog, closure
+from nodes.graphs import closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.databases import database_def, require_database
 from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema, with_default_acl
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef

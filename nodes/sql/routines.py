@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.graphs import closure
+from nodes.sql.catalog import Catalog, name_in_catalog
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from txstore.protocol.lexer import name, tokenize

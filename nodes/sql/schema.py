@@ -348,7 +348,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     `origin` names its predecessor. A copy that converts nothing also has an `ancestry`. `gaps` lists unused columns in
     a shard's SQLite table, so only that shard's own definition has any (nodes/storage/sqlite/layout.py).
     `defined_in` is the version since which only its privileges have changed, or 0 if its last change did more.
-    An entry `is_old` if a version before 0.6.0 has described it, and it was not converted since (nodes/conversion.py).
+    An entry `is_old` if a version before 0.6.0 has described it, and it was not converted since (nodes/conversion/).
     An index `has_old_keys` from that conversion of its text until it is built again.
     """
 

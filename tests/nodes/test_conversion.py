@@ -6,10 +6,12 @@ from collections.abc import Iterator
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 
-from nodes.conversion import Converter, Unconvertible
+from nodes.conversion.converter import Converter
+from nodes.conversion.objects import Unconvertible
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.roles import FIRST_USER, Privileges
+from txstore.protocol.roles import ADMIN, FIRST_USER, Privileges
 
 
 def described(name: str, kind: str, script: str, *needs: str, owner: int = FIRST_USER) -> SchemaObject:
@@ -101,3 +103,72 @@ def test_calls_keep_their_functions_beside_the_overloads_of_another_role(db):
         "; ".join(obj.script for obj in [TYPES[0], original, *overloads, *converter.copies.values(), *converted])
     )
     assert db.execute("TABLE v").fetchall() == [("ü", 1, 7, [7])]
+
+
+def function(signature: str, result: int, owner: int = FIRST_USER) -> SchemaObject:
+    script = f"CREATE FUNCTION {signature} RETURNS integer LANGUAGE sql AS 'SELECT {result}'"
+    return described(signature.replace(" DEFAULT 0", ""), "function", script, owner=owner)
+
+
+def view(name: str, columns: str, *needs: str) -> SchemaObject:
+    return described(name, "view", f"CREATE VIEW {name} AS SELECT {columns}", *needs)
+
+
+def in_order(*objects: SchemaObject) -> list[SchemaObject]:
+    """Gives the objects the ids that they get if they are created in this order."""
+    return [replace(obj, id=id) for id, obj in enumerate(objects, 1)]
+
+
+@pytest.mark.parametrize("owner", [FIRST_USER, ADMIN])
+def test_calls_keep_their_functions_beside_the_later_overloads_of_an_owner_or_a_superuser(db, owner):
+    objects = in_order(
+        function("f(anyelement)", 1),
+        view("first", "f(7) AS a", "f(anyelement)"),
+        function("f(integer)", 2, owner),
+        view("second", "f(7) AS a, f(true) AS b", "f(anyelement)", "f(integer)"),
+        function("f(boolean)", 3, owner),
+        function("lower(anyenum)", 4),
+        described("mood", "type", "CREATE TYPE mood AS ENUM ('ok')"),
+        function("g(integer)", 5),
+        view("third", "f(true) AS a, lower('ok'::mood), g(7)", "f(boolean)", "lower(anyenum)", "g(integer)"),
+        function("lower(mood)", -1, owner),
+        function("g(integer, integer DEFAULT 0)", -1, owner),
+    )
+    converter = Converter(objects)
+    converted = {obj.name: converter.convert(obj) for obj in objects}
+    views = [obj for obj in converted.values() if obj.kind == "view"]
+    others = [obj for obj in objects if obj.kind != "view"]
+    db.execute("; ".join(obj.script for obj in [*others, *converter.copies.values(), *views]))
+    assert db.execute("SELECT * FROM first, second, third").fetchall() == [(1, 2, 1, 3, 4, 5)]
+    later_batch = Converter([*objects, *converter.copies.values()])
+    assert [later_batch.convert(obj) for obj in reversed(objects)] == list(reversed(converted.values()))
+    assert not later_batch.copies
+
+
+def test_an_owners_overload_counts_only_if_it_may_be_newer_and_may_fit():
+    objects = in_order(
+        function("f(anyelement)", 1),
+        function("f(integer)", 2),
+        described("citext (extension)", "extension", ""),
+        view("v", "f(true), max('a'::citext)", "f(anyelement)", "citext (extension)"),
+        function("f(boolean, boolean)", 3),
+        described("max(uuid)", "aggregate", "CREATE AGGREGATE max(uuid) (SFUNC = larger, STYPE = uuid)"),
+    )
+    assert Converter(objects).convert(objects[3]) == objects[3]
+    truncated = replace(described("t", "table", "CREATE TABLE t (n integer DEFAULT f(7))", "f(anyelement)"), id=9)
+    assert "f_original_1" in Converter(objects).convert(truncated).script
+    rival = described("max(text[])", "aggregate", "CREATE AGGREGATE max(text[]) (SFUNC = larger, STYPE = text[])")
+    with pytest.raises(Unconvertible, match=r"max\(text\[\]\) could take over"):
+        Converter(in_order(*objects, rival)).convert(objects[3])
+
+
+@pytest.mark.parametrize("owner", [FIRST_USER, ADMIN, FIRST_USER + 1])
+def test_calls_that_only_their_types_tell_apart_are_refused_beside_a_later_overload(owner):
+    objects = in_order(
+        function("to_json(boolean)", 1),
+        view("v", "to_json(true) AS a, to_json(7) AS b", "to_json(boolean)"),
+        function("to_json(integer)", -1, owner),
+    )
+    assert Converter(objects[:2]).convert(objects[1]) == objects[1]
+    with pytest.raises(Unconvertible, match=r"to_json\(integer\) could take over"):
+        Converter(objects).convert(objects[1])

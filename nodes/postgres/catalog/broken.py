@@ -10,8 +10,9 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.catalog import Catalog, name_in_catalog
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change, surviving_tables
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef

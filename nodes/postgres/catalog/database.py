@@ -26,6 +26,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from nodes.graphs import closure
 from nodes.postgres.catalog import privileges
 from nodes.postgres.catalog.altering import alter_table_sql
 from nodes.postgres.catalog.bodies import adapted_function, with_bounded_memory
@@ -35,7 +36,7 @@ from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keyw
 from nodes.postgres.client.connection import FILE_FUNCTIONS, FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.postgres.client.temp_files import CACHE_DATABASE
 from nodes.sql import routines
-from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.catalog import Catalog, name_in_catalog
 from nodes.sql.conversion import EntryConverter, needs_conversion
 from nodes.sql.ddl.introspection import PgObject, refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX

@@ -20,6 +20,7 @@ import msgspec
 
 from nodes.core.engine import Evaluator
 from nodes.grammar import syntax_of
+from nodes.graphs import closure
 from nodes.postgres import loader
 from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
@@ -47,7 +48,7 @@ from nodes.postgres.session.context import enter, enter_sql, leave, set_role_sql
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.access import check_schema_change
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.conversion import CONVERT, plan_conversion
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import DEFAULT_LOCALE

@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 
 import msgspec
 
+from nodes.graphs import closure
 from nodes.postgres.catalog.bodies import adapted_block
 from nodes.postgres.catalog.broken import naming_broken
 from nodes.postgres.catalog.database import EmbeddedDatabase, type_id
@@ -43,7 +44,7 @@ from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
 from nodes.sql.access import write_refusal
 from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys, scan_of_write

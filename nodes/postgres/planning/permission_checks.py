@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 
+from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import OWNED_KINDS
 from nodes.sql import tree
-from nodes.sql.catalog import closure
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.plan import GatherPlan, Plan
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY

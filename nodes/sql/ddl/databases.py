@@ -20,8 +20,9 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from nodes.graphs import closure
 from nodes.sql.access import access_for
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.databases import (
     DEFAULT_LOCALE,
     all_databases,

@@ -18,8 +18,9 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nodes.grammar import syntax_of
+from nodes.graphs import closure
 from nodes.sql import routines, schema, sequences
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
 from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit, SequenceState

@@ -21,9 +21,10 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from nodes.graphs import closure
 from nodes.sql import keys, routines
 from nodes.sql.binding import placeholders
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.databases import database_def, find_database
 from nodes.sql.ddl.diff import NEVER_COMPUTED_WITH, DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames

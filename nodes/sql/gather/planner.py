@@ -14,8 +14,9 @@ from enum import IntEnum, auto
 
 import msgspec
 
+from nodes.graphs import closure
 from nodes.sql import tree
-from nodes.sql.catalog import Catalog, closure
+from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey

@@ -23,7 +23,7 @@ from txstore.server.backups.targets import Target
 FOLDER = Path(__file__).with_name("old_definitions")  # its data.sql says what the archives have
 SINGLE_NODE: dict[str, Any] = {"nodes": 1, "shards": 2, "replicas": 1, "restart_s": None}
 VERSIONS = ["0.4.0", long("0.5.0")]
-UNCONVERTIBLE = {"packed", "mixed", "shapes_known"}
+UNCONVERTIBLE = {"packed", "shapes_known"}
 
 
 def unpack(version: str, folder: Path) -> None:
@@ -72,14 +72,12 @@ def check_meaning(client: Cluster, database: str) -> None:
 def check_unconvertible(rivals: Cluster) -> None:
     refused = {
         "TABLE packed": r"hstore\(.*items\) could take over",
-        "TABLE mixed": r"array_upper\(integer\[\], ?integer\) could take over",
         "INSERT INTO shapes VALUES (1)": "may have a domain",
     }
     for sql, reason in refused.items():
         with pytest.raises(BadRequest, match=reason):
             rivals.execute(sql)
     rivals.execute("ALTER FUNCTION hstore(items) RENAME TO other")
-    rivals.execute("ALTER FUNCTION array_upper(int[], int) RENAME TO other")
     rivals.execute("DROP INDEX shapes_known")
     assert list(rivals.query("SELECT * FROM packed, mixed")) == [["1", 1, 2]]
     rivals.execute("INSERT INTO shapes VALUES (1)")
@@ -141,4 +139,4 @@ def test_a_restore_keeps_all_rows_and_names_what_it_leaves_out(
         assert list(client.in_database("rivals").query("TABLE items")) == [[1]]
     left_out = re.findall(r"the (?:index|view) (.*?) is left out", caplog.text)
     assert sorted(left_out) == sorted([*["One size", "spans_first"] * 2, "doubled_size", *UNCONVERTIBLE])
-    assert sum("could take over its call" in message for message in caplog.messages) == 2
+    assert sum("could take over its call" in message for message in caplog.messages) == 1

@@ -1,11 +1,12 @@
-"""Converts the definitions in a backup that an earlier version has stored (nodes/conversion.py)."""
+"""Converts the definitions in a backup that an earlier version has stored (nodes/conversion/)."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 from psycopg.sql import Identifier
 
-from nodes.conversion import KINDS_WITH_EXPRESSIONS, Converter, Unconvertible
+from nodes.conversion.converter import KINDS_WITH_EXPRESSIONS, Converter
+from nodes.conversion.objects import Unconvertible
 from txstore.protocol.versions import DefinitionVersion
 from txstore.server.backups import schema
 

@@ -1,4 +1,4 @@
-"""Converts the entries that an earlier version has stored, once, as soon as the cluster runs (nodes/conversion.py).
+"""Converts the entries that an earlier version has stored, once, as soon as the cluster runs (nodes/conversion/).
 
 The scripts come first, because statements wait for them. Then each index with a new text is built again, since an
 overload may have computed its keys.
