@@ -55,6 +55,10 @@ def pooled(testbed: AtomicTestbed) -> Iterator[dict[str, str]]:
 
     def has_several_sessions(address: str) -> bool:
         with suppress(psycopg.OperationalError), psycopg.connect(address, autocommit=True) as client:
+            # PgBouncer fills a pool only if it happens to look while a client is there. This forces a second session.
+            with psycopg.connect(address) as busy:
+                busy.execute("SELECT 1")
+                client.execute("SELECT 1")
             return len({client.execute("SELECT pg_backend_pid()").fetchone() for _ in range(2)}) == 2
         return False
 
