@@ -29,6 +29,7 @@ from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import MessageReader
 from nodes.pgwire.types import TypeKind, UserType
 from txstore.errors import NotSupported, TooLarge
+from txstore.protocol import zones
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID
 
@@ -36,8 +37,9 @@ MALFORMED = "22P03"  # invalid_binary_representation
 
 _EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (a TIMESTAMPTZ counts from this time in UTC)
 _MICROSECOND = timedelta(microseconds=1)
+_EPOCH_US = 946_684_800_000_000  # the same time, in microseconds since 1970
 _DAY = timedelta(days=1)
-_CYCLE = timedelta(days=146_097)  # 400 years, after which the Gregorian calendar repeats
+_CYCLE = zones.CALENDAR_CYCLE * _MICROSECOND
 # The sign field of a NUMERIC is 0 for a positive number, or else one of these.
 _NEGATIVE = 0x4000
 _SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
@@ -118,7 +120,7 @@ def _datetime_codec(layout: str, unit: timedelta, suffix: str = "") -> BinaryCod
 
     def unpack(data: bytes) -> str:
         (count,) = form.unpack(data)
-        return keywords.get(count) or f"{_EPOCH + count * unit}{suffix}"
+        return keywords.get(count) or zones.local_text(_EPOCH_US + count * (unit // _MICROSECOND), " ", suffix)
 
     return BinaryCodec(pack, unpack)
 

@@ -16,6 +16,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 from txstore.errors import BadRequest, NotSupported
 
 MAX_OFFSET_HOURS = 15
+CALENDAR_CYCLE = 146_097 * 86_400_000_000  # 400 years, after which the Gregorian calendar repeats
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 (it also stands for local times)
 _MICROSECOND = timedelta(microseconds=1)
@@ -87,6 +88,20 @@ def offset_text(seconds: int) -> str:
     minutes, rest = divmod(abs(seconds), 60)
     text = f"{'-' if seconds < 0 else '+'}{minutes // 60:02d}:{minutes % 60:02d}"
     return f"{text}:{rest:02d}" if rest else text.removesuffix(":00")
+
+
+def local_text(local: int, separator: str, offset: str = "") -> str:
+    """Formats a time of any year as PostgreSQL does, without trailing zeros in the fraction.
+
+    `separator` stands between the date and the time, and `offset` follows that.
+    """
+    cycles, rest = divmod(local, CALENDAR_CYCLE)
+    moment = _EPOCH + rest * _MICROSECOND
+    year = moment.year + 400 * cycles
+    text = moment.isoformat(separator)[4:]
+    if moment.microsecond:
+        text = text.rstrip("0")
+    return f"{year:04}{text}{offset}" if year > 0 else f"{1 - year:04}{text}{offset} BC"
 
 
 def _as_datetime(micros: int) -> datetime:

@@ -2,7 +2,8 @@
 
 The time zone is UTC unless a function takes a `zone`. A TIMESTAMPTZ without an offset is refused.
 
-*Left out*: years outside 1 to 9999.
+*Left out*: years outside 1 to 9999, except for one day at each end. So the first and the last `datetime` can be stored
+from any time zone.
 """
 
 from __future__ import annotations
@@ -20,15 +21,19 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
 _MICROSECOND = timedelta(microseconds=1)
 # The groups are the year, month, day, hour, minute, second and fraction (1 to 7), and the sign, hours and minutes of
-# the offset (8 to 10).
+# the offset (8 to 10). The group 11 is the era.
 _ISO = re.compile(
-    r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d)(?::(\d\d)(?:\.(\d++))?)?(?: ?(?:[Zz]|([+-])(\d\d)(?::?(\d\d))?))?",
+    r"(\d{4,5})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d)(?::(\d\d)(?:\.(\d++))?)?"
+    r"(?: ?(?:[Zz]|([+-])(\d\d)(?::?(\d\d))?))?( BC)?",
     re.ASCII,
 )
 DAY = 86_400_000_000  # in microseconds
 INFINITE = {"infinity": (1 << 63) - 1, "-infinity": -(1 << 63) + 1}
 INFINITY_NAMES = {value: literal for literal, value in INFINITE.items()}
 _MAX_OFFSET_HOURS = 15
+# These days are stored, although `datetime` lacks them. The first one is BC.
+_DAY_BEFORE = "0001-12-31"
+_DAY_AFTER = "10000-01-01"
 _SPECIAL_VALUES = {"now", "today", "tomorrow", "yesterday", "epoch", "allballs"}
 
 
@@ -48,7 +53,7 @@ def text_to_timestamptz(text: str | None) -> int | None:
         if any(character.isdigit() for character in literal) or literal.lower() in _SPECIAL_VALUES:
             raise NotSupported(f"the time {text!r:.60}: write ISO 8601 with an offset")
         raise SqlError("22007", f'invalid input syntax for type timestamp with time zone: "{text}"')
-    if not match[8] and literal[-1] not in "Zz":
+    if not match[8] and literal.removesuffix(" BC")[-1] not in "Zz":
         raise NotSupported(f"the time {text!r:.60} without an offset from UTC")
     return _from_fields(text, match)
 
@@ -64,15 +69,16 @@ def _from_fields(text: str, match: re.Match[str]) -> int:
     # PostgreSQL accepts the second 60 and the time 24:00.
     if hour > 24 or minute > 59 or second > 60 or (hour == 24 and minute + second + micros):
         raise _out_of_range(text)
+    cycles, year_in_cycle = divmod(1 - year if match[11] else year, 400)  # 1 BC is the year 0
     try:
-        day_begins = datetime(max(year, 1), month, day, tzinfo=UTC)
+        day_begins = from_datetime(datetime(400 + year_in_cycle, month, day, tzinfo=UTC))
     except ValueError as error:
         raise _out_of_range(text) from error
     if not year:
         raise NotSupported("a time outside the years 1 to 9999")
     seconds = hour * 3600 + minute * 60 + second
     offset = (offset_hours * 3600 + offset_minutes * 60) * (-1 if match[8] == "-" else 1)
-    return check(from_datetime(day_begins) + (seconds - offset) * 1_000_000 + micros)
+    return check(day_begins + (cycles - 1) * zones.CALENDAR_CYCLE + (seconds - offset) * 1_000_000 + micros)
 
 
 def _out_of_range(text: str) -> SqlError:
@@ -80,8 +86,8 @@ def _out_of_range(text: str) -> SqlError:
 
 
 def check(micros: int) -> int:
-    """Returns the time. Raises 0A000 if it is finite, and a `datetime` cannot represent it."""
-    if not _FIRST <= micros <= _LAST and micros not in INFINITY_NAMES:
+    """Returns the time. Raises 0A000 if it is finite, and more than a day beyond the range of `datetime`."""
+    if not _FIRST - DAY <= micros <= _LAST + DAY and micros not in INFINITY_NAMES:
         raise NotSupported("a time outside the years 1 to 9999")
     return micros
 
@@ -91,8 +97,9 @@ def from_datetime(value: datetime) -> int:
     return (value.astimezone(UTC) - _EPOCH) // _MICROSECOND
 
 
-def to_datetime(micros: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=micros)
+def to_datetime(micros: int) -> datetime | str | None:
+    """Converts a TIMESTAMPTZ for a client. It becomes a text if it is beyond the range of `datetime`."""
+    return _EPOCH + timedelta(microseconds=micros) if _FIRST <= micros <= _LAST else timestamptz_to_text(micros)
 
 
 _FIRST = from_datetime(datetime.min.replace(tzinfo=UTC))
@@ -103,8 +110,12 @@ def timestamptz_to_text(micros: int | None) -> str | None:
     """Formats the time as PostgreSQL does in UTC, without trailing zeros in the fraction."""
     if micros is None or micros in INFINITY_NAMES:
         return INFINITY_NAMES.get(micros or 0)
-    text = to_datetime(micros).isoformat(" ").removesuffix("+00:00")
-    return f"{text.rstrip('0') if '.' in text else text}+00"
+    return zones.local_text(micros, " ", "+00")
+
+
+def timestamp_to_text(micros: int) -> str:
+    """Formats a timestamp without a zone as PostgreSQL does."""
+    return INFINITY_NAMES.get(micros) or zones.local_text(micros, " ")
 
 
 def parse(text: str) -> int:
@@ -112,18 +123,24 @@ def parse(text: str) -> int:
     try:
         return (datetime.fromisoformat(text.removesuffix("+00")) - _NAIVE_EPOCH) // _MICROSECOND
     except ValueError:
-        if text not in INFINITE:
-            raise NotSupported("a time outside the years 1 to 9999") from None
-        return INFINITE[text]
+        if text in INFINITE:
+            return INFINITE[text]
+        if text.startswith(_DAY_AFTER):
+            return parse(text.replace(_DAY_AFTER, "9999-12-31")) + DAY
+        if text.startswith(_DAY_BEFORE) and text.endswith(" BC"):
+            return parse(text.removesuffix(" BC").replace(_DAY_BEFORE, "0001-01-01")) - DAY
+        raise NotSupported("a time outside the years 1 to 9999") from None
 
 
 def to_iso(micros: int) -> str:
     """Formats a timestamp without a zone."""
-    return INFINITY_NAMES.get(micros) or (_NAIVE_EPOCH + timedelta(microseconds=micros)).isoformat()
+    if _FIRST <= micros <= _LAST:
+        return (_NAIVE_EPOCH + timedelta(microseconds=micros)).isoformat()
+    return INFINITY_NAMES.get(micros) or zones.local_text(micros, "T")
 
 
 def date_to_iso(micros: int) -> str:
-    return INFINITY_NAMES.get(micros) or to_iso(micros)[:10]
+    return f"{_DAY_BEFORE} BC" if _FIRST - DAY <= micros < _FIRST else to_iso(micros).partition("T")[0]
 
 
 def time_to_iso(micros: int) -> str:
@@ -154,13 +171,7 @@ def local_text(micros: int | None, zone: str) -> str | None:
     if micros is None or micros in INFINITY_NAMES:
         return timestamptz_to_text(micros)
     offset = zones.offset_at(micros, zone)
-    local = micros + offset
-    suffix = zones.offset_text(offset // 1_000_000)
-    if _FIRST <= local <= _LAST:
-        return str(timestamptz_to_text(local)).removesuffix("+00") + suffix
-    # The local time lies beyond what a `datetime` can hold, but by less than a day, as every offset is.
-    time = str(timestamptz_to_text(local % DAY))[11:].removesuffix("+00")
-    return f"10000-01-01 {time}{suffix}" if local > _LAST else f"0001-12-31 {time}{suffix} BC"
+    return zones.local_text(micros + offset, " ", zones.offset_text(offset // 1_000_000))
 
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {

@@ -19,7 +19,9 @@ from txstore.protocol.requests import Value
 
 _CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
 _ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"
-_DATETIME = re.compile(rf"(?P<year>\d{{4}})-(?P<month>\d\d?)-(?P<day>\d\d?)(?:[Tt ]{_CLOCK})?{_ZONE}", re.ASCII)
+_DATETIME = re.compile(
+    rf"(?P<year>\d{{4,5}})-(?P<month>\d\d?)-(?P<day>\d\d?)(?:[Tt ]{_CLOCK})?{_ZONE}(?P<era>(?: BC)?)", re.ASCII
+)
 _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
 
 
@@ -36,7 +38,8 @@ def _read_datetime(type: str, zone: str, text: str) -> Value:
     time = match["time"] if type != schema.DATE else None
     offset, offset_seconds = (match["zone"] or "", match["seconds"] or "") if type == schema.TIMESTAMPTZ else ("", "")
     date = f"{match['year']}-{match['month']:0>2}-{match['day']:0>2}"
-    micros = datetimes.text_to_timestamptz(f"{date} {time or '00:00'}{offset.removesuffix(offset_seconds) or 'Z'}")
+    whole_minutes = offset.removesuffix(offset_seconds) or "Z"
+    micros = datetimes.text_to_timestamptz(f"{date} {time or '00:00'}{whole_minutes}{match['era']}")
     # `text_to_timestamptz` takes no seconds in an offset, so they are applied here.
     if offset_seconds:
         return datetimes.shifted(micros, -int(offset[0] + offset_seconds[1:]) * 1_000_000)
@@ -103,10 +106,6 @@ def reader(type: str, zone: str) -> Converter:
     return convert
 
 
-def _write_timestamp(micros: int) -> str:
-    return str(datetimes.timestamptz_to_text(micros)).removesuffix("+00")
-
-
 def _write_real(value: Any) -> Value:
     """Writes a REAL. Its mantissa has 24 bits, and PostgreSQL gives it an exponent from 1e+06 on."""
     return doubles.formatted(doubles.shortest_decimal(float(value), 24) or types.to_client(schema.REAL, value), 6)
@@ -118,8 +117,8 @@ _WRITERS: dict[str, Converter] = {
     schema.DOUBLE: lambda value: doubles.double_to_text(doubles.stored(float(value))),
     schema.REAL: _write_real,
     schema.DATE: datetimes.date_to_iso,
-    schema.TIME: lambda micros: "24:00:00" if micros == datetimes.DAY else _write_timestamp(micros)[11:],
-    schema.TIMESTAMP: _write_timestamp,
+    schema.TIME: lambda micros: "24:00:00" if micros == datetimes.DAY else datetimes.timestamp_to_text(micros)[11:],
+    schema.TIMESTAMP: datetimes.timestamp_to_text,
     schema.TIMESTAMPTZ: datetimes.timestamptz_to_text,
 }
 

@@ -58,7 +58,7 @@ _DISPLAY_NAMES = {INT: "integer", schema.VARCHAR: "character varying", schema.TI
 _dumps = json.JSONEncoder(ensure_ascii=False, allow_nan=False).encode
 _loads = json.JSONDecoder(parse_float=json_numbers.parse_fraction, parse_int=json_numbers.parse_integer).decode
 _SHOWN_BITS = 1_000  # an error does not show a larger integer
-_DATE = re.compile(r"\d{4}-\d\d-\d\d", re.ASCII)
+_DATE = re.compile(r"\d{4,5}-\d\d-\d\d( BC)?", re.ASCII)
 
 
 def display_name(type: str) -> str:
@@ -277,7 +277,7 @@ _DECODERS: dict[str, Converter] = {
     DATE: datetimes.date_to_iso,
     TIME: datetimes.time_to_iso,
     schema.TIMESTAMP: datetimes.to_iso,
-    schema.TIMESTAMPTZ: lambda value: datetimes.INFINITY_NAMES.get(value) or datetimes.to_datetime(value),
+    schema.TIMESTAMPTZ: datetimes.to_datetime,
     "OID": int,
     **dict.fromkeys(JSONS, _from_json),
 }

@@ -356,7 +356,7 @@ def _count_unfit_rows(conn: Connection, table: Table) -> tuple[int, int, int] | 
     for name, is_variable, type_name in conn.execute(_COLUMN_TYPES, [table.oid]).fetchall():
         column = Identifier(name)
         if type_name in _TIME_TYPES:
-            far_times.append(SQL("(isfinite({0}) AND ({0} < '0001-01-01' OR {0} >= '10000-01-01'))").format(column))
+            far_times.append(SQL("(isfinite({0}) AND ({0} < '0001-12-31 BC' OR {0} >= '10000-01-02'))").format(column))
         elif type_name in _OBJECT_TYPES:
             object_names.append(SQL("{}::oid >= {}").format(column, _FIRST_USER_OID))
         elif type_name in _SIZED_TYPES:
