@@ -95,7 +95,7 @@ encode_json = msgspec.json.Encoder(enc_hook=_raw).encode
 def for_digest(value: Any) -> Any:
     """Returns a value in which each number that is just another spelling of a float is that float, as 1.10 is of 1.1.
 
-    The digests of idempotency keys are stored, and have such numbers as floats.
+    The digests that 0.5.0 and 0.4.0 have stored with idempotency keys have such numbers as floats.
     """
     return _decode_for_digest(msgspec.msgpack.encode(value))
 

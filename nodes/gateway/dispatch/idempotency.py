@@ -32,6 +32,9 @@ from txstore.protocol.requests import (
 )
 
 MAX_RESULT_BYTES = 32 << 10  # a larger result is not kept, so a repeat gets the commit without its rows
+# The length of a digest tells its form. Up to 0.5.0, the JSON numbers 1.10 and 1.1 were the same parameter.
+DIGEST_BYTES = 20
+DIGEST_BYTES_050 = 16
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")  # equal dicts must give equal digests
 _result_decoder: Any = msgspec.msgpack.Decoder(tuple[list[str], list[Result]])
@@ -40,14 +43,15 @@ _result_decoder: Any = msgspec.msgpack.Decoder(tuple[list[str], list[Result]])
 class IdempotencyKey:
     """The idempotency key of one request, with the request's digest.
 
-    `text` is the key as its user wrote it, and `key` is its stored form. `is_load` says that the request is one batch
-    of a load (txstore/client/loading.py).
+    `text` is the key as its user wrote it, and `key` is its stored form. `content` is what the digest covers. `is_load`
+    says that the request is one batch of a load (txstore/client/loading.py).
     """
 
-    def __init__(self, text: str, key: bytes, digest: bytes, is_load: bool) -> None:
+    def __init__(self, text: str, key: bytes, content: tuple[Any, ...], is_load: bool) -> None:
         self.text = text
         self.key = key
-        self._digest = digest
+        self._content = content
+        self._digest = _digest_of(content, DIGEST_BYTES)
         self._is_load = is_load
 
     def binding(self, shards: list[str], results: Results) -> KeyBinding:
@@ -61,7 +65,7 @@ class IdempotencyKey:
         if not record.txn:
             return TransactionAborted("nothing will ever be committed under this key: it is fenced")
         shards, results = _result_decoder.decode(record.result) if record.result else ([], [])
-        if record.digest != self._digest:
+        if not self._matches(record.digest):
             detail: dict[str, Any] = {}
             if self._is_load and results and not results[0].columns:
                 # The load may have ended this batch at another row. 0.4.0 sent its rows in another form, so their
@@ -73,6 +77,16 @@ class IdempotencyKey:
         ts = record.commit_ts
         return Reply(id, TxnState.COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
 
+    def _matches(self, stored: bytes) -> bool:
+        """Returns whether a stored digest is that of this request. One of an earlier release cannot be converted."""
+        if len(stored) == DIGEST_BYTES_050:
+            return stored == _digest_of(for_digest(self._content), DIGEST_BYTES_050)
+        return stored == self._digest
+
+
+def _digest_of(content: Any, size: int) -> bytes:
+    return hashlib.blake2b(_encoder.encode(content), digest_size=size).digest()
+
 
 def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
     """Returns the request's key with its digest, or None if it has no key. Raises BadRequest for a malformed key."""
@@ -83,7 +97,7 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
     except ValueError as error:
         raise BadRequest(f"{error}; nothing happened") from error
     statements = [
-        (statement.sql, for_digest(statement.params), statement.expect_rows)
+        (statement.sql, statement.params, statement.expect_rows)
         for statement in request.statements
         if not statement.is_internal
     ]
@@ -97,9 +111,8 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
         for statement in request.statements
         if statement.context.search_path != ("public",)
     ]
-    content = _encoder.encode((statements, request.read_only, *times, *databases, *paths))
-    digest = hashlib.blake2b(content, digest_size=16).digest()
-    return IdempotencyKey(request.key.lower(), key, digest, any(statement.is_copy for statement in request.statements))
+    content = (statements, request.read_only, *times, *databases, *paths)
+    return IdempotencyKey(request.key.lower(), key, content, any(statement.is_copy for statement in request.statements))
 
 
 def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus | StoreError:

@@ -138,7 +138,7 @@ STORE_KEY = """
 from django.contrib.auth.models import User
 from txstore.protocol.requests import Request, Statement
 from txstore.server.databases import transaction
-transaction.digests_of = lambda _: [{digest!r}]
+transaction.digest_of = lambda _: {digest!r}
 request = Request([Statement("SELECT 'first'")], key={key!r}, timeout_ms=60_000)
 transaction.transact(User.objects.get(username="alice"), request, ["billing"])
 """

@@ -9,12 +9,14 @@ from uuid import uuid4
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
+from nodes.core.txn.messages import KeyRecord
 from nodes.gateway.dispatch.idempotency import idempotency_key_of
 from tests.support.rest import PATH, ApiClient, http_client
 from txstore import JsonFloat
 from txstore.client.exchange import MAX_VALUES
-from txstore.errors import BadRequest
+from txstore.errors import BadRequest, KeyReused
 from txstore.protocol.json_numbers import parse_fraction
 from txstore.protocol.requests import Request, Statement
 
@@ -110,4 +112,17 @@ def test_a_key_that_was_stored_with_a_float_matches_the_same_request(text):
     stored = msgspec.msgpack.encode(([(sql, [float(text), {"a": [float(text)]}], -1)], None))
     number = parse_fraction(text)
     key = idempotency_key_of(Request([Statement(sql, [number, {"a": [number]}])], key=str(uuid4())), 0)
-    assert key.binding([], []).digest == hashlib.blake2b(stored, digest_size=16).digest()
+    record = KeyRecord(bytes(16), 1, 1, hashlib.blake2b(stored, digest_size=16).digest())
+    assert key.replay(record, 0).repeated
+    assert isinstance(key.replay(replace(record, digest=bytes(16)), 0), KeyReused)
+
+
+def test_a_new_key_tells_the_spellings_of_a_number_apart():
+    id = str(uuid4())
+    first, second = (
+        idempotency_key_of(Request([Statement("SELECT $1::jsonb", [parse_fraction(text)])], key=id), 0)
+        for text in ("1.10", "1.1")
+    )
+    record = KeyRecord(bytes(16), 1, 1, first.binding([], []).digest)
+    assert first.replay(record, 0).repeated
+    assert isinstance(second.replay(record, 0), KeyReused)

@@ -18,6 +18,7 @@ request with the same key is refused. The other contains their results, so that 
 import random
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -46,7 +47,7 @@ from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import DEFAULT_DATABASE, Reply, Request, Statement, TxnState
 from txstore.server import store
 from txstore.server.databases import commands, registry, sessions
-from txstore.server.databases.digests import digests_of
+from txstore.server.databases.digests import ForeignStatements, digest_of, earlier_digests_of
 from txstore.server.tracing import databases as tracing
 from txstore.transactions import TxnScope
 
@@ -78,14 +79,15 @@ class RequestBranch:
         user: int,
         local: Request,
         indexes: Sequence[int],
-        foreign: Sequence[tuple[str, int, Statement]],
+        foreign: ForeignStatements,
         left_s: Callable[[], float],
     ) -> None:
         self._client = client
         self._local = local
         self._indexes = indexes
         self._left_s = left_s
-        self._digests = digests_of(foreign) if local.key else []  # the first one is sent
+        self._foreign = foreign
+        self._digest = digest_of(foreign) if local.key else ""
         self._user = user
         # Recovery needs a key to fence, so a request without an Idempotency-Key gets a random one.
         self._key = local.key or str(uuid4())
@@ -135,15 +137,16 @@ class RequestBranch:
         except NotFound:
             return False
         # The store knows the key. Only a request under that key fetches the stored reply, and has its digest compared.
-        while True:
-            try:
-                self.reply = self._submit(self._local.key, [KEY_PROBE])
-            except KeyReused:
-                if len(self._digests) == 1:
-                    raise
-                del self._digests[0]  # an earlier release may have stored the key
-            else:
-                return True
+        try:
+            self.reply = self._submit(self._local.key, [KEY_PROBE])
+        except KeyReused:
+            for digest in earlier_digests_of(self._foreign):  # an earlier release may have stored the key
+                self._digest = digest
+                with suppress(KeyReused):
+                    self.reply = self._submit(self._local.key, [KEY_PROBE])
+                    return True
+            raise
+        return True
 
     def in_order(self) -> list[Any]:
         """Returns the results of all statements, or none if this is a repeat whose results were not kept."""
@@ -178,7 +181,7 @@ class RequestBranch:
         texts = [(index, msgspec.json.encode(result).decode()) for index, result in sorted(self.results.items())]
         text = msgspec.json.encode(texts).decode()
         stored = text if len(text.encode()) <= MAX_STORED_BYTES else ""
-        return [Statement(TEXT, [self._digests[0]]), Statement(TEXT, [stored], is_internal=True)]
+        return [Statement(TEXT, [self._digest]), Statement(TEXT, [stored], is_internal=True)]
 
     def _collect_results(self, reply: Reply, before: int) -> None:
         """Keeps the store's results, and for a repeat also those of the databases.
