@@ -206,7 +206,8 @@ class ExpectationFailed(StoreError):
     @classmethod
     def of_rows(cls, expected: int, actual: int, **fields: Any) -> ExpectationFailed:
         """Returns the error for a statement with this row count. `fields` are further fields of `ErrorInfo`."""
-        return cls(f"expected {expected} rows, the statement has {actual}", **fields)
+        noun = "row" if expected == 1 else "rows"
+        return cls(f"expected {expected} {noun}, the statement has {actual}", **fields)
 
 
 class TransactionAborted(StoreError):

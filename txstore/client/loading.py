@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from txstore.client import arguments, pages
 from txstore.client.arguments import AsOf
 from txstore.client.bulk import formats
-from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, batches, resized
+from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, PendingBatches, batches
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.bulk.records import Record, from_dict
 from txstore.client.statements import Params, Rows, statement
@@ -91,6 +91,13 @@ async def _try_batch(batch: LoadBatch, txn: AsyncTransaction) -> StoreError | No
     return None
 
 
+def committed_text(rows: int) -> str:
+    """Says that this many of a file's first rows are committed."""
+    if rows > 1:
+        return f"the first {rows} rows are committed"
+    return "the first row is committed" if rows else "no row is committed"
+
+
 def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError:
     """Returns the error with the line at fault, and with what a caller needs to continue."""
     info = error.info
@@ -103,10 +110,10 @@ def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError
     line = error.info.detail.get("line")
     prefix = f"line {line}: " if line else ""
     suffix = ", and the next batch may be" if info.outcome == TxnOutcome.UNKNOWN else ""
-    rows = f"the first {committed} rows are committed" if committed else "no row is committed"
     detail = {**info.detail, "committed_rows": committed, "key": str(key)}
     detail.pop("position", None)  # it refers to SQL that the caller has not written
-    return StoreError.of(replace(info, message=f"{prefix}{info.message}; {rows}{suffix}", statement=-1, detail=detail))
+    message = f"{prefix}{info.message}; {committed_text(committed)}{suffix}"
+    return StoreError.of(replace(info, message=message, statement=-1, detail=detail))
 
 
 class UnloadResult(NamedTuple):
@@ -191,6 +198,7 @@ class BulkMixin(ABC):
         progress: Progress | None = None,
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
+        on_repeat: Progress | None = None,
     ) -> int:
         """Inserts rows into an existing `table`, in batches that commit one after the other. Returns the number of
         rows.
@@ -202,6 +210,8 @@ class BulkMixin(ABC):
         - `progress` is called after each batch, with the number of rows so far.
         - `timeout` applies to each batch, in seconds.
         - `idempotency_key` is a UUID, from which the batches get their keys. The default is a random one.
+        - `on_repeat` is called with the number of rows of each batch that was committed under this key before. These
+          rows count in the result too.
 
         An error, such as `BadRequest` for a malformed line or `ConstraintViolation`, leaves the earlier batches
         committed. Its `info.detail` has the `line` at fault if there is one. To continue, pass its `committed_rows` as
@@ -216,19 +226,23 @@ class BulkMixin(ABC):
                 layout, _ = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
                 if isinstance(records, LoadBatch):
-                    pending = iter([records])
+                    pending = PendingBatches(iter([records]))
                     batch_rows = 0
                 else:
-                    pending = batches(layout, records, skip, batch_rows)
-                while batch := next(pending, None):
+                    pending = PendingBatches(batches(layout, records, skip, batch_rows))
+                while batch := pending.take():
                     try:
                         reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
                         load_ts = load_ts or reply.commit_ts
+                        is_repeat = reply.repeated
                     except KeyReused as error:
                         is_resized = batch_rows and error.info.detail.get("row_count") not in (None, len(batch.rows))
                         if is_resized:  # an earlier run has ended this batch at another row
-                            batch, pending = resized(batch, pending, error.info.detail["row_count"])
+                            batch = pending.resized(batch, error.info.detail["row_count"])
                         await self._confirm_committed(error, layout, batch, bool(is_resized), timeout)
+                        is_repeat = True
+                    if is_repeat and on_repeat is not None:
+                        on_repeat(len(batch.rows))
                     committed += len(batch.rows)
                     if progress is not None:
                         progress(committed)

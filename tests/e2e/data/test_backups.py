@@ -302,7 +302,7 @@ def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
 
     listing = command(target, "--list", "--cluster", dump.cluster_id(source), "--limit", "2").splitlines()[1:]
     assert [line.split("  ")[1:] for line in listing] == [[wrong.id, "notes: 2 deleted"], [drop.id, "notes: dropped"]]
-    assert "Restored and compared 1 rows" in command(target, "--before", drop.id)
+    assert "Restored and compared 1 row " in command(target, "--before", drop.id)
     assert rows_of(target, "notes") == ["(9,c,7)"]
     assert (rows_of(target, "txstore_system_rules"), rows_of(target, "txstore_system_hosts")) == (["(0)"], ["(1)"])
     command(target, "--before", wrong.id, "--table", "notes", "--as", "old")

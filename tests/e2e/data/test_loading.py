@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -345,6 +346,18 @@ def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_p
     options = re.findall(r"--skip \d+ --key [0-9a-f-]+", str(failed.value))[0].split()
     assert web.manage("load", name, str(file), *options).startswith("Loaded 50 rows")
     assert web.manage("unload", name, "-", "--format", "csv") == file.read_text() + "\n"
+
+
+def test_a_repeated_command_counts_only_the_rows_that_it_adds(client: Cluster, web: WebServer, tmp_path: Path) -> None:
+    name = table(client, "(id INT PRIMARY KEY)")
+    key = uuid4()
+    client.load(name, [{"id": 1}, {"id": 2}], batch_rows=1, idempotency_key=key)
+    file = tmp_path / "ids.csv"
+    file.write_text("id\n1\n2\n3\n")
+    for loaded, left_out in (("1 row", "2 rows"), ("0 rows", "3 rows")):
+        output = web.manage("load", name, str(file), "--key", str(key))
+        assert re.match(f"Loaded {loaded} into .*\nLeft out {left_out} that", output), output
+    assert len(client.query(f"TABLE {name}")) == 3
 
 
 @pytest.mark.parametrize("format", sampled(FORMATS, 3))

@@ -136,7 +136,7 @@ def test_the_button_previews_and_skips_a_conflict(ledger: Cluster, web: WebServe
     assert "Nothing was changed." in press(job, "undo")[1]
     assert 'name="conflicts" value="1"' in content
     unseen = commit(ledger, "UPDATE entries SET amount = 99 WHERE id = 2")
-    assert "2 rows conflict by now, but you agreed to skip 1" in press(job, "undo-skipping", conflicts="1")[1]
+    assert "2 rows would conflict by now, but you agreed to skip 1" in press(job, "undo-skipping", conflicts="1")[1]
     undo(ledger, unseen)
     assert "Done: undid 11 rows and skipped 1" in press(job, "undo-skipping", conflicts="1")[1]
     assert ledger.execute("SELECT sum(amount)::text FROM entries").rows == [["181.50"]]
@@ -160,7 +160,7 @@ def test_conflicts_are_judged_again_under_locks_and_two_operators_undo_once(ledg
         assert not pending.preview().conflicts
         commit(ledger, "INSERT INTO entries (account) VALUES (7)")
         later = state_of(ledger)
-        with pytest.raises(BadRequest, match="1 rows conflict"):
+        with pytest.raises(BadRequest, match="1 row would conflict"):
             pending.apply(False, "first")
         assert state_of(ledger) == later
         (conflict,) = pending.report.tables[0].conflicts

@@ -201,7 +201,7 @@ def test_expect_rows_applies_to_the_merged_result_of_a_select(local_cluster: Loc
             assert client.execute_many([(sql, (), rows), *others]).results[0].row_count == rows
             before = client.query(f"SELECT seen FROM {name} WHERE id = 1")[0]
             with pytest.raises(
-                ExpectationFailed, match=f"expected {rows + 1} rows, the statement has {rows}"
+                ExpectationFailed, match=f"expected {rows + 1} rows?, the statement has {rows}"
             ) as caught:
                 client.execute_many([(sql, (), rows + 1), *others])
             assert caught.value.info.statement == 0

@@ -83,13 +83,27 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
         yield LoadBatch(copy_sql, advance_sqls, rows)
 
 
-def resized(batch: LoadBatch, later: Iterator[LoadBatch], row_count: int) -> tuple[LoadBatch, Iterator[LoadBatch]]:
-    """Returns a batch of the first `row_count` rows, or of all if there are fewer, and the batches of the others."""
-    rows = list(batch.rows)
-    while len(rows) < row_count and (following := next(later, None)):
-        rows += following.rows
-    rest = [batch._replace(rows=rows[row_count:])] if len(rows) > row_count else []
-    return batch._replace(rows=rows[:row_count]), chain(rest, later)
+class PendingBatches:
+    """The batches that a load has yet to commit. It reads them from `unread` only when they are needed."""
+
+    def __init__(self, unread: Iterator[LoadBatch]) -> None:
+        self._unread = unread
+        self._rest: LoadBatch | None = None  # the rows that `resized` has cut off
+
+    def take(self) -> LoadBatch | None:
+        """Removes and returns the next batch, or returns None at the end."""
+        batch = self._rest or next(self._unread, None)
+        self._rest = None
+        return batch
+
+    def resized(self, batch: LoadBatch, row_count: int) -> LoadBatch:
+        """Returns the batch that was taken last with `row_count` rows, or with all that are left."""
+        rows = list(batch.rows)
+        while len(rows) < row_count and (following := self.take()):
+            rows += following.rows
+        if rest := rows[row_count:]:
+            self._rest = batch._replace(rows=rest)
+        return batch._replace(rows=rows[:row_count])
 
 
 def _unloaded_column(layout: TableLayout, record: Record, name: str) -> BadRequest:

@@ -17,6 +17,7 @@ from txstore.server.backups import configured
 from txstore.server.backups.archive import Archive
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY, ParallelJobs
 from txstore.server.config.environment import archive_location
+from txstore.wording import counted
 
 INTERRUPTED = 130  # the exit status after Ctrl-C, as in shells
 TIMEOUT_S = 60.0  # for each batch or page
@@ -29,14 +30,14 @@ def progress_bar(title: str) -> Iterator[Callable[..., None]]:
     That function takes the number of rows so far, their share of the whole (0 to 1) if that is known, and a new title.
     """
     console = Console(stderr=True)
-    message = TextColumn("{task.description}: {task.fields[rows]:,} rows", markup=False)
+    message = TextColumn("{task.description}: {task.fields[rows]}", markup=False)
     columns = message, BarColumn(), TaskProgressColumn(), TimeElapsedColumn()
     with Progress(
         *columns, console=console, transient=True, redirect_stdout=False, disable=not console.is_terminal
     ) as progress:
-        task = progress.add_task(title, total=None, rows=0)
+        task = progress.add_task(title, total=None, rows=counted(0, "row"))
         yield lambda rows, share=None, title=None: progress.update(
-            task, total=share and 1, completed=share, description=title, rows=rows
+            task, total=share and 1, completed=share, description=title, rows=counted(rows, "row")
         )
 
 
@@ -49,7 +50,7 @@ def jobs_with_progress(concurrency: int) -> Iterator[ParallelJobs]:
 
 def summary(verb: str, rows: int, where: str, start: float) -> str:
     """Returns a command's last line, such as "Loaded 1,000 rows into t in 0.4 s." `start` is a monotonic time."""
-    return f"{verb} {rows:,} rows {where} in {time.monotonic() - start:.1f} s."
+    return f"{verb} {counted(rows, 'row')} {where} in {time.monotonic() - start:.1f} s."
 
 
 def add_backup_arguments(parser: CommandParser) -> None:

@@ -17,6 +17,7 @@ from txstore.server.moving.errors import MoveError, is_transient
 from txstore.server.moving.record import Answer, Order, Progress, Record
 from txstore.server.moving.source.address import Connection
 from txstore.server.moving.verify import Comparison, TableComparison, compare
+from txstore.wording import counted
 
 MAX_ROUNDS = 10
 
@@ -80,7 +81,7 @@ class Verification:
     def _show(self, step: str, rows: int) -> None:
         if self._is_cancelled:
             raise CancelledError
-        self._progress.activity = f"{step}: {rows:,} rows"
+        self._progress.activity = f"{step}: {counted(rows, 'row')}"
 
     def _collect(self, comparison: Comparison) -> None:
         self._round = None

@@ -29,6 +29,7 @@ from txstore.server.moving.changes import Table
 from txstore.server.moving.columns import source_columns
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.snapshots import SnapshotOutdated, copy_rows
+from txstore.wording import counted
 
 BUCKETS = 1 << 16
 MAX_NAMED_ROWS = 20  # for each table
@@ -71,11 +72,11 @@ class TableComparison:
         if self.obstacle:
             return [f"{self.table}: not compared, because {self.obstacle}"]
         if self.is_equal:
-            return [f"{self.table}: equal, {_counted(self.source_rows, 'row')}"]
-        counts = f"{_counted(self.source_rows, 'row')} at the source and {self.store_rows:,} in the store"
+            return [f"{self.table}: equal, {counted(self.source_rows, 'row')}"]
+        counts = f"{counted(self.source_rows, 'row')} at the source and {self.store_rows:,} in the store"
         lines = [f"{self.table}: DIFFERENT, {counts}", *(f"  {difference}" for difference in self.differences)]
         if (others := self.differing_rows - len(self.differences)) > 0:
-            lines.append(f"  and at least {_counted(others, 'other row')}")
+            lines.append(f"  and at least {counted(others, 'other row')}")
         return lines
 
 
@@ -95,9 +96,9 @@ class Comparison:
         return [*(one_line(line) for table in tables for line in table.lines()), self._verdict()]
 
     def _verdict(self) -> str:
-        total = _counted(len(self.tables), "table")
+        total = counted(len(self.tables), "table")
         if self.is_equal:
-            return f"Both sides are equal: {total}, {_counted(sum(table.source_rows for table in self.tables), 'row')}."
+            return f"Both sides are equal: {total}, {counted(sum(table.source_rows for table in self.tables), 'row')}."
         findings = []
         if different := sum(table.differing_rows > 0 for table in self.tables):
             findings.append(f"The two sides differ in {different:,} of {total}.")
@@ -209,8 +210,8 @@ class _Comparer:
         in_store = self._summaries(Side.STORE, buckets)
         if not self._table.key:
             return sorted(
-                f"{self._label(row)}: the source has it {_counted(at_source[row], 'time')}, "
-                f"and the store {_counted(in_store[row], 'time')}"
+                f"{self._label(row)}: the source has it {counted(at_source[row], 'time')}, "
+                f"and the store {counted(in_store[row], 'time')}"
                 for row in at_source.keys() | in_store.keys()
                 if at_source[row] != in_store[row]
             )
@@ -258,7 +259,3 @@ def _summary(value: str | None) -> _Summary:
 
 def _listed(parts: list[str], separator: str) -> str:
     return separator.join(parts if len(parts) <= MAX_NAMED_COLUMNS else [*parts[:MAX_NAMED_COLUMNS], "…"])
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}" + ("" if count == 1 else "s")

@@ -23,6 +23,7 @@ from txstore.server.models import Via
 from txstore.server.operations.tasks import worker_command
 from txstore.server.undo.report import Report
 from txstore.server.undo.reversal import configured_archive, open_undo
+from txstore.wording import counted
 
 SAVE_INTERVAL_S = 2.0
 LOST_AFTER_S = 60
@@ -117,7 +118,7 @@ def _supervise(job_id: str, job: Job, by: str, via: Via) -> None:
 
 def _work(job: Job, by: str, via: Via) -> None:
     def show(step: str, rows: int) -> None:
-        job.message = f"{step}: {rows:,} rows"
+        job.message = f"{step}: {counted(rows, 'row')}"
 
     state = JobState.UNKNOWN
     try:

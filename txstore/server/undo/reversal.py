@@ -33,6 +33,7 @@ from txstore.server.undo import worksheet as worksheets
 from txstore.server.undo.history import ChangeReader, Show, Table, commit_timestamp, refusal
 from txstore.server.undo.replacements import ReplacementFinder
 from txstore.server.undo.report import OTHER_DATABASES, Report, describe_table
+from txstore.wording import counted
 
 DEFAULT_LIMIT = 10
 KEEP_ALIVE_S = 5.0  # a node ends a transaction that is idle for `interactive_idle_ms`
@@ -53,7 +54,7 @@ class Undone(NamedTuple):
 
     def __str__(self) -> str:
         skipped = f" and skipped {self.skipped:,}" if self.skipped else ""
-        return f"undid {self.rows:,} rows{skipped}, in the transaction {self.id}"
+        return f"undid {counted(self.rows, 'row')}{skipped}, in the transaction {self.id}"
 
 
 def parse_transaction(text: str) -> str:
@@ -163,9 +164,11 @@ class Undo:
             if not report.undoable:
                 raise refusal("all rows of the transaction conflict with later changes")
             if report.conflicts and not skips_conflicts:
-                raise refusal(f"{report.conflicts:,} rows conflict with later changes: resolve them, or skip them")
+                conflicts = counted(report.conflicts, "row")
+                raise refusal(f"{conflicts} would conflict with later changes: resolve the conflicts, or skip them")
             if self.confirmed_skips is not None and report.conflicts > self.confirmed_skips:
-                reason = f"{report.conflicts:,} rows conflict by now, but you agreed to skip {self.confirmed_skips:,}"
+                conflicts = counted(report.conflicts, "row")
+                reason = f"{conflicts} would conflict by now, but you agreed to skip {self.confirmed_skips:,}"
                 raise refusal(f"{reason}: look at them, and confirm again")
             for query in (worksheets.FIRST_WRITES, worksheets.LAST_WRITES):
                 for _, statement in self._statements("undoing", UNDO_ROWS, query):

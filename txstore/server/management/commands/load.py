@@ -12,10 +12,12 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.client.bulk.batches import BATCH_ROWS
 from txstore.client.bulk.layout import FORMATS
+from txstore.client.loading import committed_text
 from txstore.errors import KeyReused, StoreError
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
+from txstore.wording import counted
 
 
 class Command(BaseCommand):
@@ -35,6 +37,7 @@ class Command(BaseCommand):
 
     def handle(self, *, table: str, file: str, skip: int, key: UUID | None, **options: Any) -> None:
         self._committed = skip  # the rows of the file that are in the table, including those of earlier runs
+        self._repeated = 0  # those of them after `skip` that an earlier run has committed
         key = key or uuid4()
         start = time.monotonic()
         try:
@@ -45,9 +48,11 @@ class Command(BaseCommand):
         except (StoreError, OSError) as error:
             raise CommandError(f"{error}. {self._advice(key)}") from error
         except KeyboardInterrupt:
-            message = f"Stopped; the first {self._committed} rows are committed, and the next batch may be."
+            message = f"Stopped; {committed_text(self._committed)}, and the next batch may be."
             raise CommandError(f"{message} {self._advice(key)}", returncode=INTERRUPTED) from None
-        self.stdout.write(summary("Loaded", self._committed - skip, f"into {table}", start))
+        self.stdout.write(summary("Loaded", self._committed - skip - self._repeated, f"into {table}", start))
+        if self._repeated:
+            self.stdout.write(f"Left out {counted(self._repeated, 'row')} that this key had committed before.")
 
     def _load(self, table: str, source: IO[bytes], key: UUID, options: dict[str, Any]) -> None:
         size = os.fstat(source.fileno()).st_size if source.seekable() else 0
@@ -57,10 +62,13 @@ class Command(BaseCommand):
                 self._committed = rows
                 show(rows, source.tell() / size if size else None)
 
+            def on_repeat(rows: int) -> None:
+                self._repeated += rows
+
             skip = self._committed
             batch_rows = options["batch_rows"]
             cluster = store.cluster().in_database(options["database"])
-            cluster.load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key)
+            cluster.load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key, on_repeat)
 
     def _advice(self, key: UUID) -> str:
         """Tells the user how to continue. With the same `key`, a batch whose outcome is unknown is not

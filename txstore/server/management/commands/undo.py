@@ -16,6 +16,7 @@ from txstore.server.management.questions import UNCHANGED, confirm
 from txstore.server.models import Via
 from txstore.server.undo.report import Report
 from txstore.server.undo.reversal import DEFAULT_LIMIT, Undo, configured_archive, open_undo, parse_transaction
+from txstore.wording import counted
 
 REPEAT = "Run the command again: it says whether the undo has happened, and never applies it twice."
 
@@ -70,9 +71,10 @@ class Command(BaseCommand):
             raise CommandError(f"All rows conflict with later changes. {UNCHANGED}")
         if preview.conflicts and not skip_conflicts:
             advice = "Resolve them, or leave them as they are with --skip-conflicts."
-            raise CommandError(f"{preview.conflicts:,} rows conflict with later changes. {UNCHANGED} {advice}")
+            conflicts = counted(preview.conflicts, "row")
+            raise CommandError(f"{conflicts} would conflict with later changes. {UNCHANGED} {advice}")
         skipped = f", and skip {preview.conflicts:,} for good" if preview.conflicts else ""
-        confirm(f"Undo {preview.undoable:,} rows{skipped}?")
+        confirm(f"Undo {counted(preview.undoable, 'row')}{skipped}?")
 
     def _apply(self, undo: Undo, skip_conflicts: bool) -> None:
         """Applies the undo. It prints the changes unless the preview has shown the same."""
