@@ -24,7 +24,7 @@ from txstore.errors import BadRequest
 
 MALFORMED = "22P04"  # bad_copy_file_format
 MAX_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
-END = b"\\."  # old clients end the data with this line
+END = b"\\."  # old clients end the data of the text format with this line; in CSV, it is a value
 
 _SIGNATURE = b"PGCOPY\n\xff\r\n\0"
 # The text format writes these characters as a backslash and a letter. _BYTES is the reverse mapping.
@@ -90,10 +90,11 @@ class _LineFormat(CopyFormat):
     """The common part of the text and the CSV format, in which each row is a line.
 
     `delimiter` and `null` are the format's defaults. The pattern `line` matches one line, with its content as the first
-    group.
+    group. A line that equals `end` ends the data.
     """
 
-    def __init__(self, options: CopyOptions, delimiter: str, null: str, line: bytes) -> None:
+    def __init__(self, options: CopyOptions, delimiter: str, null: str, line: bytes, end: bytes | None = None) -> None:
+        self._end = end
         self._delimiter = options.delimiter or delimiter
         self._null = null if options.null is None else options.null
         self._line = re.compile(line, re.S)
@@ -125,7 +126,7 @@ class _LineFormat(CopyFormat):
         while not self.is_finished and (match := self._line.match(text, position)):
             position = match.end()
             line = match[1]
-            self.is_finished = line == END
+            self.is_finished = line == self._end
             if not self.expects_header and not self.is_finished:
                 rows.append(self._fields(line if self._encoding.is_unicode else self._encoding.decode(line).encode()))
             self.expects_header = False
@@ -145,7 +146,7 @@ class TextFormat(_LineFormat):
     r"""COPY's default format: tabs separate the values, `\N` is NULL, and a backslash escapes special characters."""
 
     def __init__(self, options: CopyOptions) -> None:
-        super().__init__(options, "\t", "\\N", rb"((?:[^\\\r\n]++|\\.)*+)\r?\n")
+        super().__init__(options, "\t", "\\N", rb"((?:[^\\\r\n]++|\\.)*+)\r?\n", END)
         escapes = {self._delimiter: self._delimiter, "\\": "\\", **_LETTERS}
         self._escapes = str.maketrans({character: f"\\{letter}" for character, letter in escapes.items()})
         self._field = re.compile(rb"((?:[^\\%s]++|\\.)*+)%s" % ((re.escape(self._delimiter).encode(),) * 2), re.S)

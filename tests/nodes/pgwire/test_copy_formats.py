@@ -35,3 +35,9 @@ def test_binary_data_may_be_cut_anywhere_after_its_header() -> None:
         assert rows + reader.read(data, is_last=True) == ROWS, whole[:cut]
     with pytest.raises(BadRequest):
         new_format().read(bytearray(whole[:-3]), is_last=True)
+
+
+def test_only_the_text_format_has_an_end_marker() -> None:
+    data = b"a\n\\.\n"
+    assert TextFormat(CopyOptions(UTF8)).read(bytearray(data), is_last=True) == [["a"]]
+    assert CsvFormat(CopyOptions(UTF8, "csv")).read(bytearray(data + b"b\n"), is_last=True) == [["a"], ["\\."], ["b"]]
