@@ -17,6 +17,7 @@ from txstore.client import Cluster
 from txstore.client.loading import Progress
 from txstore.errors import SnapshotTooOld, TooLarge, Unavailable
 from txstore.protocol.versions import CATALOG_SHARD, DefinitionVersion, RowVersion, VersionScan, VersionsPage
+from txstore.protocol.workload import SYSTEM_PREFIX
 from txstore.server.backups import schema
 from txstore.server.backups.archive import ID, ROWS, Archive, BackupError, Segment, Span, Timeline
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
@@ -61,7 +62,7 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
         timeline.delete_before(min(ts, *timeline.full_backups()[-keep:]))
     # In a full backup, every row has the backup's own timestamp.
     counts = segment.counts.get(ts, {})
-    return ts, sum(written for name, (written, _) in counts.items() if not name.startswith(schema.SYSTEM_PREFIX))
+    return ts, sum(written for name, (written, _) in counts.items() if not name.startswith(SYSTEM_PREFIX))
 
 
 def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
