@@ -15,7 +15,7 @@ from tests.support.backups import JOBS, restore_from, start_log
 from tests.support.cluster import drop_everything
 from txstore.server import store
 from txstore.server.backups import archiver, configured, dump, envelope, status
-from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Segment
+from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Segment, Span
 from txstore.server.backups.storage import open_storage
 from txstore.server.backups.targets import Target
 from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
@@ -150,6 +150,10 @@ def test_a_plain_archive_gets_a_key_and_its_plain_files_serve_only_the_earlier_t
         with pytest.raises(BackupError, match="is not encrypted"):
             restored()
         timeline.write(file, content)
+    plain.write(HEAD, Head(Span(0, before), "forger", [], []))
+    with pytest.raises(BackupError, match="is not encrypted"):
+        timeline.find(HEAD, Head)
+    log.extend()
     timeline.delete([full])  # the plain full backup does not take its place
     with pytest.raises(BackupError, match="is incomplete"):
         restored()

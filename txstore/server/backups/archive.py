@@ -216,7 +216,8 @@ class Timeline:
             content = msgspec.msgpack.decode(encoded, type=kind)
         except msgspec.DecodeError as error:
             raise BackupError(f"this version of txstore cannot read {self}/{file}: {error}") from error
-        if is_before_key and isinstance(content, Head) and content.idle.until > self.plain_until:
+        # The next segment begins where `idle` does, and one that began at 0 would pass for a full backup.
+        if is_before_key and isinstance(content, Head) and not all(0 < ts <= self.plain_until for ts in content.idle):
             raise BackupError(f"{self}/{file} {envelope.NOT_ENCRYPTED}")
         return content
 
