@@ -79,8 +79,12 @@ class InvariantAdmin(GuardedAdmin):
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return bool(request.user.has_perms(["txstore.read", "txstore.operate"]))
 
+    def has_add_permission(self, request: HttpRequest) -> bool:
+        """Also requires CONNECT, because the form tries the query, and its error may quote a row."""
+        return self.has_change_permission(request) and _may_connect(request)
+
     has_module_permission = has_view_permission
-    has_add_permission = has_delete_permission = has_change_permission
+    has_delete_permission = has_change_permission
 
     def get_queryset(self, request: HttpRequest) -> Any:
         return checking.invariants() if _may_connect(request) else checking.invariants().none()

@@ -19,6 +19,7 @@ from tests.support.cluster import running_cluster
 from tests.support.statuses import reset_caches
 from tests.support.waiting import TIMEOUT_MS
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
+from txstore.protocol.visibility import Visibility
 
 pytestmark = pytest.mark.django_db
 PAGE = "/admin/monitoring/invariant/"
@@ -169,9 +170,16 @@ def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(
 
 
 @pytest.mark.parametrize(
-    ("groups", "responses"), [([], [403, 403]), (["readers"], [200, 403]), (["readers", "operators"], [200, 200])]
+    ("groups", "database", "responses"),
+    [
+        ([], "txstore", [403, 403]),
+        (["readers"], "txstore", [200, 403]),
+        (["readers", "operators"], "txstore", [200, 200]),
+        (["readers", "operators"], "shop", [200, 403]),
+    ],
 )
-def test_readers_see_invariants_and_operators_declare_them(groups, responses):
+def test_readers_see_invariants_and_operators_who_may_connect_declare_them(groups, database, responses, monkeypatch):
+    monkeypatch.setattr("monitoring.pages.invariants.visibility_of", lambda user: Visibility({database: ""}))
     user = User.objects.create(username="olga", is_staff=True)
     browser = Client()
     user.groups.set(Group.objects.filter(name__in=groups))
