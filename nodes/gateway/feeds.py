@@ -32,12 +32,11 @@ from nodes.sql.feed import FeedPhase, FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, LockMode, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
-from txstore.protocol import notifications
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
 from txstore.protocol.messages import ChangesRequest, VersionsRequest
 from txstore.protocol.requests import Statement
 from txstore.protocol.versions import CATALOG_SHARD, VersionsPage
-from txstore.protocol.workload import SYSTEM_PREFIX
+from txstore.protocol.workload import PRIVATE_TABLES, SYSTEM_PREFIX
 
 # This many requests may be open at once. A program with the cluster secret has no limit, and is not counted.
 MAX_OPEN_PER_USER = 64
@@ -158,7 +157,7 @@ class FeedServer:
 
     def _admit(self, request: ChangesRequest) -> None:
         """Raises a StoreError if the table is reserved, the limit is invalid, or too many requests are open."""
-        if request.table.startswith(SYSTEM_PREFIX) or request.table == notifications.TABLE:
+        if request.table.startswith(SYSTEM_PREFIX) or request.table in PRIVATE_TABLES:
             check_reserved_table(request.table, request.user)
         if not 1 <= request.limit <= MAX_PAGE_CHANGES:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {request.limit}")

@@ -69,7 +69,7 @@ _STATEMENTS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((library_sql.DECISION_CREATE, library_sql.DECISION_FIND, library_sql.DECISION_OLD), (ATOMIC,)),
     **dict.fromkeys((library_sql.FEED_CREATE, library_sql.FEED_DELETE, library_sql.FEED_INSERT), (FEEDS,)),
     library_sql.FEED_FIND: (FEEDS,),
-    **dict.fromkeys(library_sql.MAP_WRITES, (MAPREDUCE,)),
+    **dict.fromkeys((*library_sql.MAP_READS, *library_sql.MAP_WRITES), (MAPREDUCE,)),
 }
 # The first parameter of these statements is the lock's name. Each maps to its number of parameters (without the
 # timestamp that the gateway appends), and to the index of the parameter that names the owner, or 0 if none does.

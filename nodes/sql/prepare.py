@@ -23,13 +23,12 @@ from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import ParameterStyle, style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
-from txstore.protocol import notifications
 from txstore.protocol.requests import Statement, StatementContext, TimeSettings
-from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
+from txstore.protocol.workload import COORDINATION_TABLES, PRIVATE_TABLES, SYSTEM_PREFIX
 
 RESERVED_PREFIX = "txstore_"
 """Only programs that hold the cluster secret may define or change tables with this prefix, because they rely on the
-contents. Everybody may read them, except those with SYSTEM_PREFIX."""
+contents. Everybody may read them, except PRIVATE_TABLES and those with SYSTEM_PREFIX."""
 
 LONG_BYTES = 2 << 20  # see `has_long_values`
 MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
@@ -308,8 +307,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     for name, _, _ in binder.plan.entries:
         if name in COORDINATION_TABLES and not statement.is_internal:
             bound.unlockable_table = name
-        # The notifications of all databases share one table.
-        if name.startswith(SYSTEM_PREFIX) or (name == notifications.TABLE and not statement.is_internal):
+        if name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal):
             bound.reserved_table = name
         if statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
             bound.reserved_table = name

@@ -77,7 +77,7 @@ def map_reduce(
     - `ttl`: the seconds without a heartbeat after which a worker counts as dead, and its task is sent again.
     - `timeout`: the seconds to wait for the tasks.
 
-    Keys and values may be whatever JSON holds, and `Decimal`, `UUID`, `bytes`, dates and times. A key may be a tuple of
+    Keys and values may be whatever JSON holds, `Decimal`, `UUID`, `bytes`, dates and times, and tuples and dicts of
     these. Returns a `JobResult`, whose values must fit into the caller's memory.
 
     It raises:

@@ -1,4 +1,4 @@
-"""Keeps each task as a row of `txstore_map_tasks`, which only programs with the right `mapreduce` can change.
+"""Keeps each task as a row of `txstore_map_tasks`, which only programs with the right `mapreduce` can use.
 
 *Invariant*: a row gets its result or its error at most once, from the holder of the task's lock. So a task may be
 sent and run any number of times, and its shard still counts once.
@@ -14,11 +14,10 @@ from kombu.utils.json import dumps, loads
 
 from txstore.client import Cluster, Lock
 from txstore.protocol import library_sql
+from txstore.protocol.json_numbers import JsonFloat
 from txstore.protocol.requests import DEFAULT_DATABASE, Value
 
 TIMEOUT_S = 60.0  # for each request, so that a job outlasts the loss of a node
-
-_STATES = "SELECT shard, mapped, result IS NOT NULL, error FROM txstore_map_tasks WHERE job = $1"
 
 
 class JobSpec(NamedTuple):
@@ -66,14 +65,13 @@ def create(cluster: Cluster, job: str, shards: list[str], definition: JobSpec) -
 
 def states(cluster: Cluster, job: str) -> list[TaskState]:
     """Returns the states of all tasks of the job."""
-    return [TaskState(*row) for row in cluster.query(_STATES, [job], timeout=TIMEOUT_S)]
+    return [TaskState(*row) for row in cluster.query(library_sql.MAP_STATES, [job], timeout=TIMEOUT_S)]
 
 
 def result(cluster: Cluster, job: str, shard: str) -> list[tuple[Any, Any]]:
     """Returns the (key, value) pairs of a task that is done."""
-    sql = "SELECT result FROM txstore_map_tasks WHERE job = $1 AND shard = $2"
-    ((packed,),) = cluster.query(sql, [job, shard], timeout=TIMEOUT_S)
-    return [(_hashable(key), value) for key, value in _unpack(packed)]
+    ((packed,),) = cluster.query(library_sql.MAP_RESULT, [job, shard], timeout=TIMEOUT_S)
+    return list(_unpack(packed).items())
 
 
 def delete(cluster: Cluster, job: str) -> None:
@@ -104,7 +102,7 @@ class MapTask(NamedTuple):
 
     def finish(self, reduced: dict[Any, Any]) -> None:
         """Stores the task's result, which has the reduced value of each key."""
-        self._update(library_sql.MAP_FINISH, _pack(list(reduced.items())))
+        self._update(library_sql.MAP_FINISH, _pack(reduced))
 
     def fail(self, message: str) -> None:
         """Records that the task has failed. It cuts the message, and replaces characters that a TEXT cannot hold."""
@@ -118,13 +116,36 @@ class MapTask(NamedTuple):
 
 def _pack(value: object) -> bytes:
     """Returns the value as compressed JSON. Celery's JSON keeps the types of Decimal, UUID, bytes, dates and times."""
-    return zlib.compress(dumps(value).encode())
+    return zlib.compress(dumps(_tagged(value)).encode())
 
 
 def _unpack(packed: bytes) -> Any:
-    return loads(zlib.decompress(packed))
+    return _untagged(loads(zlib.decompress(packed)))
 
 
-def _hashable(key: Any) -> Any:
-    """Restores the tuples in a key, which JSON has turned into lists."""
-    return tuple(map(_hashable, key)) if isinstance(key, list) else key
+def _tagged(value: Any) -> Any:
+    """Wraps what JSON would change: a tuple becomes a list there, a key a text, and a `JsonFloat` loses its digits."""
+    match value:
+        case list():
+            return [_tagged(item) for item in value]
+        case tuple():
+            return {"tuple": [_tagged(item) for item in value]}
+        case dict():
+            return {"dict": [[_tagged(key), _tagged(item)] for key, item in value.items()]}
+        case JsonFloat():
+            return {"digits": value.text}
+    return value
+
+
+def _untagged(value: Any) -> Any:
+    """Reverses `_tagged`."""
+    match value:
+        case list():
+            return [_untagged(item) for item in value]
+        case {"tuple": items}:
+            return tuple(_untagged(item) for item in items)
+        case {"dict": pairs}:
+            return {_untagged(key): _untagged(item) for key, item in pairs}
+        case {"digits": text}:
+            return JsonFloat(text)
+    return value

@@ -67,6 +67,9 @@ MAP_BEGIN = _UPDATE.format("attempts = attempts + 1, mapped = 0") + " RETURNING 
 MAP_ADVANCE = _UPDATE.format("mapped = mapped + $3")
 MAP_FINISH = _UPDATE.format("result = $3")
 MAP_FAIL = _UPDATE.format("error = $3")
+MAP_STATES = "SELECT shard, mapped, result IS NOT NULL, error FROM txstore_map_tasks WHERE job = $1"
+MAP_RESULT = "SELECT result FROM txstore_map_tasks WHERE job = $1 AND shard = $2"
+MAP_READS = (MAP_STATES, MAP_RESULT)
 MAP_WRITES = (MAP_CREATE, MAP_DELETE_OLD, MAP_INSERT, MAP_DELETE, MAP_BEGIN, MAP_ADVANCE, MAP_FINISH, MAP_FAIL)
 
 # -- distributed transactions, for txstore/atomic/decisions.py

@@ -18,6 +18,8 @@ from txstore.protocol.totals import NodeTotals
 
 COORDINATION_TABLES = ("txstore_feeds", "txstore_locks", "txstore_map_tasks", "txstore_notifications")
 """Programs create these tables when they first need them. Users must not lock them, because that would stop others."""
+PRIVATE_TABLES = ("txstore_feeds", "txstore_map_tasks", "txstore_notifications")
+"""Users must not read these tables, because they have keys, queries, results and messages of all databases."""
 SYSTEM_PREFIX = "txstore_system_"
 """Only the cluster's own programs may read or change tables with this prefix, and listings leave them out."""
 CANARY_TABLE = "txstore_canary"  # the monitoring tries out real transactions on it (monitoring/checks/canary.py)

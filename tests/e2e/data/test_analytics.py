@@ -8,6 +8,8 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from unittest.mock import Mock
 from uuid import uuid4
@@ -19,9 +21,11 @@ from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
+from txstore import JsonFloat
 from txstore.client import Cluster
 from txstore.errors import BadRequest, LockLost, OutcomeUnknown, Unavailable
 from txstore.mapreduce import table, tasks
+from txstore.protocol import library_sql
 
 NUMBERS = range(200)
 
@@ -157,3 +161,24 @@ def test_a_user_cannot_choose_the_code_that_workers_run(client: Cluster, job: st
     for sql in ("UPDATE txstore_map_tasks SET definition = ''", "DROP TABLE txstore_map_tasks"):
         with pytest.raises(BadRequest, match="permission denied"):
             client.on_behalf_of(1).execute(sql)
+
+
+@pytest.mark.parametrize("name", ["txstore_map_tasks", "txstore_feeds"])
+def test_no_user_reads_the_jobs_and_feed_positions_of_all_databases(client: Cluster, job: str, name: str) -> None:
+    client.execute(library_sql.FEED_CREATE)
+    user = client.on_behalf_of(1)
+    with pytest.raises(BadRequest, match="permission denied"):
+        user.query(f"SELECT * FROM {name}")
+    with pytest.raises(BadRequest, match="permission denied"):
+        user.changes(name)
+
+
+def test_a_result_reaches_the_caller_as_the_worker_has_computed_it(client: Cluster, job: str) -> None:
+    reduced = {
+        "pair": (1, (2.5, [Decimal("1.10")])),
+        (date(2025, 1, 1), b"\xff"): {9: 1, "9": 2, None: 3, (1, 2): 4},
+        "document": [{"__type__": "decimal", "__value__": "1"}, JsonFloat("0.1234567890123456789")],
+    }
+    with client.lock(table.lock_name(job, "s1"), ttl=60) as lock:
+        table.MapTask(client, job, "s1", lock).finish(reduced)
+    assert repr(dict(table.result(client, job, "s1"))) == repr(reduced)
