@@ -25,6 +25,7 @@ from nodes.sql.values import (
     patterns,
     semantics,
 )
+from txstore.errors import StoreError
 
 # This maps each name in the engine's SQL to its number of arguments and its function.
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
@@ -56,10 +57,7 @@ def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Call
     TRUSTED returns `skips_checks()`, which is true while rows are written that have already been checked. A CHECK
     constraint that may be slow tests TRUSTED first (nodes/storage/sqlite/layout.py).
     """
-    for name, (arguments, function) in SCALARS.items():
-        max_bytes = _MAX_BYTES.get(name, MAX_ARGUMENT_BYTES)
-        called = function if name in CONSTANT_TIME else _with_budget(function, budget, max_bytes)
-        connection.create_scalar_function(name, called, arguments, deterministic=True)
+    register_scalars(connection, budget)
     connection.create_scalar_function(TRUSTED.removesuffix("()"), skips_checks, 0, deterministic=True)
     for state, aggregates in (
         (doubles.ExactSum, doubles.AGGREGATES),
@@ -69,6 +67,29 @@ def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Call
             connection.create_aggregate_function(name, _factory(state, step, end), 1)
     connection.create_collation(numerics.COLLATION, numerics.compare)
     connection.convert_binding = _as_json_array
+
+
+def register_scalars(
+    connection: apsw.Connection, budget: TimeBudget, on_error: Callable[[], None] | None = None
+) -> None:
+    """Registers the scalar functions, or replaces them. With `on_error`, one that fails calls that and returns NULL."""
+    for name, (arguments, function) in SCALARS.items():
+        max_bytes = _MAX_BYTES.get(name, MAX_ARGUMENT_BYTES)
+        called = function if name in CONSTANT_TIME else _with_budget(function, budget, max_bytes)
+        if on_error is not None:
+            called = _without_errors(called, on_error)
+        connection.create_scalar_function(name, called, arguments, deterministic=True)
+
+
+def _without_errors(function: Callable[..., Any], on_error: Callable[[], None]) -> Callable[..., Any]:
+    def call(*values: Any) -> Any:
+        try:
+            return function(*values)
+        except StoreError:
+            on_error()
+            return None
+
+    return call
 
 
 def _as_json_array(cursor: apsw.Cursor, number: int, value: Any) -> str:

@@ -18,8 +18,8 @@ Each row is fetched only once, so later statements see the changes of earlier on
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,6 +31,7 @@ from nodes.core.engine import Digest, Evaluation, TableRange
 from nodes.sql import sizes
 from nodes.sql.pushdown.expressions import last_parameter
 from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, as_change
+from nodes.sql.values import functions
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.engine import check_counts, read_at
@@ -196,7 +197,7 @@ class StoreView:
         early. A temporary view of the table's name joins the overlay and the store's unseen rows.
 
         Returns None for any other fragment, and the caller then fetches. It also does so after an error, because SQLite
-        may have applied the condition to the stored version of a row that the transaction has changed.
+        may have applied the condition to a row that the statement would not reach (see `_fetch`).
         """
         if fragment.writes or fragment.point or len(fragment.tables) != 1:
             return None
@@ -310,10 +311,35 @@ class StoreView:
         try:
             self._fetch_where(layout.table, condition, fragment.params, max_bytes)
         except StoreError:
-            # The condition may fail on the stored version of a row that an earlier statement changed, so skip those.
-            if not self._has_seen(layout.table):
+            # The condition may have failed on a row that the statement never reaches: the stored version of one that
+            # the transaction has changed, or one beyond a LIMIT. So such rows are fetched, and the statement decides.
+            if not condition or (fragment.writes and not self._has_seen(layout.table)):
                 raise
-            self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params, max_bytes)
+            with self._matching_failures(condition) as lenient_condition:
+                self._fetch_where(layout.table, lenient_condition, fragment.params, max_bytes)
+
+    @contextmanager
+    def _matching_failures(self, condition: str) -> Iterator[str]:
+        """Yields a WHERE clause that holds wherever `condition` holds or fails. It is valid only within the block."""
+        has_failed = False
+
+        def on_error() -> None:
+            nonlocal has_failed
+            has_failed = True
+
+        def holds_or_fails(*holds: Any) -> bool:
+            nonlocal has_failed
+            matches = has_failed or bool(holds[0])
+            has_failed = False
+            return matches
+
+        connection = self._connection
+        connection.db.create_scalar_function("holds_or_fails", holds_or_fails, 1)
+        functions.register_scalars(connection.db, connection.budget, on_error)
+        try:
+            yield f" WHERE holds_or_fails({condition.removeprefix(' WHERE ')})"
+        finally:
+            functions.register_scalars(connection.db, connection.budget)
 
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any], max_bytes: int) -> None:
         """Copies the store's unseen rows that match `condition` into the overlay, and marks them as seen. `condition`
@@ -411,8 +437,3 @@ def _is_unseen(table: TableDef) -> str:
     """
     same = " AND ".join(f"seen.{key} = +{table.physical}.{key}" for key in _keys(table))
     return f"NOT EXISTS (SELECT 1 FROM {_seen(table)} AS seen WHERE {same})"
-
-
-def _only_unseen(table: TableDef, condition: str) -> str:
-    """Returns a WHERE clause that evaluates `condition` only for the rows that have not been fetched."""
-    return f" WHERE CASE WHEN {_is_unseen(table)} THEN ({condition.removeprefix(' WHERE ')}) END"

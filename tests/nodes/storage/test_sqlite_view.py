@@ -150,6 +150,28 @@ def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images
     engine.close()
 
 
+@pytest.mark.parametrize("is_point", [False, True])
+@pytest.mark.parametrize(
+    ("tail", "expected"),
+    [("ORDER BY id LIMIT 2", [[1], [2]]), ("ORDER BY id DESC LIMIT 1", [[4]]), ("ORDER BY id LIMIT 3", "22012")],
+)
+def test_a_condition_fails_only_on_a_row_that_the_search_reaches(
+    tmp_path: Path, tail: str, expected: object, is_point: bool
+) -> None:
+    """The balance 0 is in an overwritten version of account 2, and in account 3."""
+    engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 1), (2, 0), (3, 0), (4, 1))
+    view = StoreView(tmp_path / "s1.db")
+    pending = engine.evaluate([writes("UPDATE t2_1 SET balance = 1 WHERE id = 2")]).images
+    query = reads(f"SELECT id FROM t2_1 WHERE id IN (1, 2, 3, 4) AND pg_divide(2, balance) > 0 {tail}")
+    query.condition = (query.sql.index(" WHERE"), query.sql.index(" ORDER"))
+    query.point = is_point
+    for evaluator in (engine, view, view):
+        found = evaluator.evaluate([query], pending)
+        assert (found.error.sqlstate if found.error else found.rows[0].rows) == expected
+    view.close()
+    engine.close()
+
+
 def test_both_count_the_rows_that_a_write_has_scanned(tmp_path: Path) -> None:
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), *[(account, account) for account in range(3_000)])
     view = StoreView(tmp_path / "s1.db")
