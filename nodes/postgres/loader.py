@@ -426,18 +426,24 @@ def is_same(copy: TableDef, fetched: list[FetchedRow], stored: Sequence[Row]) ->
     return sorted(_content(row, visible) for row in expected) == sorted(_content(new.row, visible) for new in fetched)
 
 
-def keep_hidden_keys(
+def updated_rows(
     connection: PostgresConnection, table: TableDef, removed: list[FetchedRow], added: list[FetchedRow]
-) -> None:
-    """Gives each updated row the hidden key that it had before. PostgreSQL knows where its new version is."""
-    if removed and added:
-        positions = b" ".join([fetched.position for fetched in removed]).decode()
-        ((newest,),) = connection.rows(f"CALL txstore_newest({quote_literal(table.sql_name)}, '{positions}')")
-        (key,) = table.primary_key
-        by_ctid = {fetched.position: fetched.row for fetched in added}
-        for old, position in zip(removed, newest.encode().split(), strict=True):
-            if position in by_ctid:
-                by_ctid[position][key] = old.row[key]
+) -> list[tuple[Row, Row]]:
+    """Returns the old and the new version of each updated row. PostgreSQL knows where its new version is."""
+    if not removed or not added:
+        return []
+    positions = b" ".join([fetched.position for fetched in removed]).decode()
+    ((newest,),) = connection.rows(f"CALL txstore_newest({quote_literal(table.sql_name)}, '{positions}')")
+    by_ctid = {fetched.position: fetched.row for fetched in added}
+    successors = zip(removed, newest.encode().split(), strict=True)
+    return [(old.row, by_ctid[position]) for old, position in successors if position in by_ctid]
+
+
+def keep_hidden_keys(table: TableDef, updates: list[tuple[Row, Row]]) -> None:
+    """Gives the new version of each updated row the hidden key of its old one."""
+    (key,) = table.primary_key
+    for old, new in updates:
+        new[key] = old[key]
 
 
 def assign_hidden_keys(table: TableDef, fetched: list[FetchedRow], prefix: bytes) -> None:

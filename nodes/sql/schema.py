@@ -767,6 +767,7 @@ class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
     old_ts: int
     row: list[Any] | None
     old_bytes: int = 0  # the size of the old version if that is over WIDE_BYTES, and otherwise 0
+    is_reinsert: bool = False  # the old row was deleted, and `row` is another one that has taken its key
 
 
 class ShardRows(msgspec.Struct, array_like=True):

@@ -27,6 +27,7 @@ class Change(NamedTuple):
     key: tuple[Any, ...]
     before: Row | None
     after: Row | None
+    is_update: bool
 
 
 def parameter_of(gathered: GatherStatement) -> ChangedRows:
@@ -59,7 +60,7 @@ def changes_of(table: TableDef, changed: ChangedRows) -> list[Change]:
     for change in changed.rows:
         before = parse(change, change.before)
         after = parse(change, change.after)
-        changes.append(Change(rows.key_of(table, before or after or blank), before, after))
+        changes.append(Change(rows.key_of(table, before or after or blank), before, after, change.is_update))
     return changes
 
 
@@ -67,10 +68,10 @@ def as_complete(table: TableDef, numbered: dict[int, Change]) -> dict[int, RowCh
     """Returns the changes in the client's form, with all their columns."""
     converter = versions.RowConverter(table)
     completed = {}
-    for number, (key, before, after) in numbered.items():
+    for number, (key, before, after, is_update) in numbered.items():
         old = converter.version(0, list(key), before)
         new = converter.version(0, list(key), after)
-        completed[number] = RowChange(old.key, old.values, new.values, is_complete=True)
+        completed[number] = RowChange(old.key, old.values, new.values, is_update, is_complete=True)
     return completed
 
 

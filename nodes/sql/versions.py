@@ -76,9 +76,9 @@ class RowConverter:
         self._entry = entry
         self._printers = [_printer(column.type) for column in entry.columns]
 
-    def version(self, ts: int, key: list[Any], row: list[Any] | None) -> RowVersion:
+    def version(self, ts: int, key: list[Any], row: list[Any] | None, is_reinsert: bool | None = False) -> RowVersion:
         """Returns the version that the row with this primary key has got at `ts`. `row` is None for a deletion."""
-        return RowVersion(self._entry.id, identity(key), ts, None if row is None else self._texts(row))
+        return RowVersion(self._entry.id, identity(key), ts, None if row is None else self._texts(row), is_reinsert)
 
     def _texts(self, row: list[Any]) -> list[str | None]:
         if self._entry.kind == EntryKind.SEQUENCE:

@@ -23,12 +23,15 @@ class RowChange(msgspec.Struct, array_like=True, gc=False):
     """One row before and after a transaction, where None means that there was no row.
 
     The `key` and the values are as in a backup (versions.py). A change that `is_complete` has the values of all
-    stored columns, whatever `ChangedRows.positions` says.
+    stored columns, whatever `ChangedRows.positions` says. If it `is_update`, both versions belong to one row, and
+    otherwise one row has taken the key of another. UNDO_ROWS may get the versions of an update in two statements: the
+    first then removes only the row's index entries.
     """
 
     key: bytes
     before: list[str | None] | None
     after: list[str | None] | None
+    is_update: bool = False
     is_complete: bool = False
 
 

@@ -87,13 +87,16 @@ class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
 class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One version of a row, which begins at `ts`.
 
-    `key` identifies the row within its table. `values` is None if the row was deleted at `ts`.
+    `key` identifies the row within its table. `values` is None if the row was deleted at `ts`. `is_reinsert` says that
+    the commit has removed a row with this key and put another in its place, and so has not updated it. That is None
+    for the changes that version 0.5.0 or an earlier one has stored.
     """
 
     table: int
     key: bytes
     ts: int
     values: list[str | None] | None
+    is_reinsert: bool | None = None
 
 
 class VersionsPage(msgspec.Struct, array_like=True):

@@ -636,11 +636,13 @@ class Evaluation:
         new_rows = [fetched.row for fetched in added]
         loader.refuse_new_names(entries, table, new_rows, loader.named_in(entries, table, gathered))
         loader.refuse_unreadable(self._database.connection, table)
+        updates = loader.updated_rows(self._database.connection, table, removed, added)
         if table.has_hidden_key:
             loader.restore_hidden_keys(table, removed, gathered)
             loader.assign_hidden_keys(table, added, key_prefix)
-            loader.keep_hidden_keys(self._database.connection, table, removed, added)
+            loader.keep_hidden_keys(table, updates)
         deltas = as_changes(stored, removed, added)
+        deltas[table.id].updated_keys = changes.kept_keys(table, updates)
         if not self._database.is_admin:
             permission_checks.refuse_unauthorized(self._database, self._acting_roles(), deltas[table.id])
         return deltas

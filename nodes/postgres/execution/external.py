@@ -252,7 +252,7 @@ def _split(delta: TableDelta) -> tuple[TableDelta, TableDelta]:
     because a later batch may still have to delete these keys.
     """
     table = delta.table
-    first = TableDelta(delta.table, delta.removed)
+    first = TableDelta(delta.table, delta.removed, updated_keys=delta.updated_keys)
     last = TableDelta(delta.table)
     freed = {rows.key_of(table, row) for row in delta.removed}
     for row in delta.added:

@@ -86,7 +86,11 @@ class MoveRows(msgspec.Struct, array_like=True, tag="move rows"):
         self._refuse_missing(old_rows)
         removed = _with_keys(database, self.gathered, list(old_rows.values()))
         added = self._added(database, old_rows)
-        deltas = as_changes(self.gathered.plan.tables[0], removed, added)
+        stored = self.gathered.plan.tables[0]
+        deltas = as_changes(stored, removed, added)
+        # A batch has only the net change of each key, which counts as an update if the key stays.
+        old_keys = {rows.key_of(stored.table, old.row) for old in removed}
+        deltas[stored.table.id].updated_keys = old_keys & {rows.key_of(stored.table, new.row) for new in added}
         steps = encoded_steps(self.context, list(deltas.values()))
         return GatherResult(row_count=max(len(removed), len(added)), steps=steps)
 

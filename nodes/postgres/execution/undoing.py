@@ -319,7 +319,7 @@ def _later_changes(
 ) -> dict[int, str]:
     """Returns the obstacle of each row that is no longer as the transaction left it, by the number of its change."""
     obstacles = {}
-    for number, (key, _, after) in enumerate(all_changes):
+    for number, (key, _, after, _) in enumerate(all_changes):
         row = present.get(key)
         if row is None and after is not None and is_copy and table.has_hidden_key:
             obstacles[number] = "it cannot be found, because the table was copied later and has no usable primary key"
@@ -368,7 +368,7 @@ class _AddedColumns:
         An inserted row gets the constants that ADD COLUMN has given it instead. Any other value there is later work,
         which would be deleted with the row.
         """
-        for key, before, after in all_changes:
+        for key, before, after, _ in all_changes:
             for row in filter(None, (before, after)) if key in present else ():
                 for at in self.positions:
                     is_compared = before is None and at in self._constants
@@ -493,7 +493,7 @@ class _DeltaFinder:
         columns = indexes.detail_of(index).columns
         moved = [
             number
-            for number, (_, before, after) in self._changes.items()
+            for number, (_, before, after, _) in self._changes.items()
             if before is None or after is None or any(before[at] != after[at] for at in columns)
         ]
         self._add(index.id, KeyKind.RIVAL, {}, {number: self._changes[number].key for number in moved})
@@ -504,9 +504,16 @@ class _DeltaFinder:
             self.searches.append(RivalSearch(msgspec.msgpack.encode(as_complete(self._stored.table, searched)), read))
 
     def _add(self, id: int, kind: KeyKind, old: dict[int, Key], new: dict[int, Key]) -> tuple[list[Key], list[Key]]:
-        """Adds the deltas from the rows' `new` values back to their `old` ones. Returns the gained and lost values."""
-        gained = {number: value for number, value in old.items() if new.get(number) != value}
-        lost = {number: value for number, value in new.items() if old.get(number) != value}
+        """Adds the deltas from the rows' `new` values back to their `old` ones. Returns the gained and lost values.
+
+        A parent that has taken the key of another loses its value, and the other gains it, even if it is the same.
+        """
+
+        def is_kept(number: int) -> bool:
+            return old.get(number) == new.get(number) and (kind != KeyKind.PARENT or self._changes[number].is_update)
+
+        gained = {number: value for number, value in old.items() if not is_kept(number)}
+        lost = {number: value for number, value in new.items() if not is_kept(number)}
         for values, is_gain in ((gained, True), (lost, False)):
             self.deltas += [
                 KeyDelta(number, id, kind, versions.identity(list(value)), is_gain) for number, value in values.items()
@@ -585,6 +592,7 @@ class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
         removed = scratch.with_keys([change.after for change in all_changes if change.after is not None])
         added = scratch.with_keys([change.before for change in all_changes if change.before is not None])
         deltas = as_changes(stored, removed, added)
+        deltas[stored.table.id].updated_keys = {change.key for change in all_changes if change.is_update}
         # An orphan under a NOT VALID key may stay, but looks new here if it was removed to free a unique value.
         # JUDGE_UNDO has locked the parents of the children that really are new.
         not_valid = {reference.key.id for reference in plan.references if reference.may_have_orphans}

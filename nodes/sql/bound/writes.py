@@ -256,6 +256,7 @@ class ChangeRun(PlanRun):
         change = TableDelta(operators.table, [row[:width] for row in search.result])
         if not self._change.is_delete:
             change.added = [row[width:] for row in search.result]
+            change.updated_keys = changes.kept_keys(change.table, zip(change.removed, change.added, strict=True))
         if (returning := self._change.returning) is not None:
             returned = {plan.written[0]: change.added or change.removed}
             self.result = evaluation.select(plan, returning, search.values, returned)

@@ -3,15 +3,18 @@
 `steps` returns the writes. A *step* is one round of fragments within a transaction. `dependent_reads` returns the reads
 of rows that PostgreSQL has not seen but may need, and `checks` the constraints to check after the writes.
 
-An updated row is removed and added. If its key stays the same, the shard logs both as one change (`schema.Image`).
+An updated row is removed and added. If its key stays the same, the shard gets one UPDATE for both. So it can tell an
+update from a delete and an insert, which an undo must know (nodes/storage/sqlite/reinserts.py).
 
 *Invariant*: on each shard, all deletions come before the first insertion, so rows can exchange their keys.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
 from nodes.sql.gather import duplicates, indexes, reads
@@ -33,12 +36,46 @@ STEP_BYTES = 1 << 20
 
 @dataclass
 class TableDelta:
-    """Lists the rows that were removed from a table or an index, and those that were added."""
+    """Lists the rows that were removed from a table or an index, and those that were added.
+
+    The rows with the `updated_keys` stay: such a key's added row overwrites the stored one, and nothing is deleted.
+    """
 
     table: TableDef
     removed: list[Row] = field(default_factory=list)
     added: list[Row] = field(default_factory=list)
     may_exist: bool = False  # ON CONFLICT may find these keys taken, so it locks NX, which does not wait for KS
+    updated_keys: set[tuple[Any, ...]] = field(default_factory=set)
+
+    def by_operation(self) -> tuple[list[Row], list[Row], list[Row]]:
+        """Returns the rows to delete, to update and to insert."""
+        keys = self.updated_keys
+        if not keys:
+            return self.removed, [], self.added
+        deleted = [row for row in self.removed if key_of(self.table, row) not in keys]
+        updated: dict[tuple[Any, ...], Row] = {}
+        inserted: list[Row] = []
+        for row in self.added:
+            key = key_of(self.table, row)
+            if key in keys and key not in updated:
+                updated[key] = row
+            else:  # the shard refuses a second row with an updated key
+                inserted.append(row)
+        return deleted, list(updated.values()), inserted
+
+
+def kept_keys(table: TableDef, updates: Iterable[tuple[Row, Row]]) -> set[tuple[Any, ...]]:
+    """Takes the old and the new version of each updated row, and returns the keys that have stayed the same."""
+    keys = [(key_of(table, old), key_of(table, new)) for old, new in updates]
+    return {old_key for old_key, new_key in keys if old_key == new_key}
+
+
+class Operation(Enum):
+    """The statement with which a fragment writes its rows."""
+
+    DELETE = auto()
+    UPDATE = auto()
+    INSERT = auto()
 
 
 Deltas = dict[int, TableDelta]  # by the id of the table or index
@@ -71,12 +108,16 @@ class TableWriter:
             f"{head} WHERE {reads.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
         )
         self._condition = len(head), len(self._delete)
+        assignments = [f"{column.sql} = ?{number}" for number, column in enumerate(table.columns, 1)]
+        head = f"UPDATE {table.physical} SET {', '.join(assignments)}"
+        self._update = f"{head} WHERE {' AND '.join([assignments[position] for position in table.primary_key])}"
+        self._update_condition = len(head), len(self._update)
 
     def shard_of(self, row: Row, shards: ShardMap) -> str:
         return f"s{self._locator.locate(key_of(self.table, row), shards)[1]}"
 
-    def pieces(self, context: ReadContext, rows: list[Row], is_added: bool, mode: LockMode) -> list[Piece]:
-        """Returns the pieces that insert or delete the rows, with a lock of this `mode` on each."""
+    def pieces(self, context: ReadContext, rows: list[Row], operation: Operation, mode: LockMode) -> list[Piece]:
+        """Returns the pieces that write the rows, with a lock of this `mode` on each."""
         table_id = self.table.id
         key_columns = self.table.primary_key
         shards = context.shards
@@ -87,7 +128,7 @@ class TableWriter:
             size = length_of(row)
             piece = filling.get(shard)
             if piece is None or len(piece.fragment.batch) >= FRAGMENT_ROWS or piece.size + size > FRAGMENT_BYTES:
-                piece = filling[shard] = Piece(shard, self._fragment(context.statement, is_added, mode))
+                piece = filling[shard] = Piece(shard, self._fragment(context.statement, operation, mode))
                 pieces.append(piece)
             fragment = piece.fragment
             key = path.pop()
@@ -96,18 +137,24 @@ class TableWriter:
                     piece.prefixes.add(prefix)
                     fragment.locks.append(Lock(table_id, prefix, LockMode.IX))
             fragment.locks.append(Lock(table_id, key, mode))
-            fragment.batch.append(row if is_added else [row[position] for position in self._identity])
+            fragment.batch.append(
+                [row[position] for position in self._identity] if operation == Operation.DELETE else row
+            )
             piece.size += size
         return pieces
 
-    def _fragment(self, statement: int, is_added: bool, mode: LockMode) -> Fragment:
+    def _fragment(self, statement: int, operation: Operation, mode: LockMode) -> Fragment:
         locks = [Lock(self.table.id, b"", LockMode.IX)]
-        fragment = Fragment(statement, self._insert if is_added else self._delete, [], self._tables, locks, True)
+        fragment = Fragment(statement, self._insert, [], self._tables, locks, True)
         fragment.point = True
-        if is_added:
-            fragment.keeps_rows = True
+        fragment.keeps_rows = operation != Operation.DELETE
+        if operation == Operation.INSERT:
             fragment.is_ready = mode == LockMode.X
+        elif operation == Operation.UPDATE:
+            fragment.sql = self._update
+            fragment.condition = self._update_condition
         else:
+            fragment.sql = self._delete
             fragment.condition = self._condition
         return fragment
 
@@ -121,15 +168,19 @@ def steps(
     """Returns the steps that write the changes. Each one is small enough for a shard. `writers` has that of each
     table by its id, if the caller keeps them. `shown_keys` is that of `GatherPlan`."""
     deletions: list[Piece] = []
+    updates: list[Piece] = []
     insertions: list[Piece] = []
     for delta in changes:
         writer = TableWriter(delta.table) if writers is None else writers[delta.table.id]
         # An update may keep its keys, so it asks only for NX (FOR NO KEY UPDATE). The shard sees which keys really
         # change, and takes X for those.
         mode = LockMode.NX if (delta.added and delta.removed) or delta.may_exist else LockMode.X
-        if delta.removed:
-            deletions += writer.pieces(context, delta.removed, False, mode)
-        added = writer.pieces(context, delta.added, True, mode)
+        deleted, updated, inserted = delta.by_operation()
+        if deleted:
+            deletions += writer.pieces(context, deleted, Operation.DELETE, mode)
+        if updated:
+            updates += writer.pieces(context, updated, Operation.UPDATE, mode)
+        added = writer.pieces(context, inserted, Operation.INSERT, mode)
         if delta.table.id in shown_keys:
             for piece in added:
                 piece.fragment.shows_rows_from = 0
@@ -139,7 +190,7 @@ def steps(
     # Each shard's pieces fill its steps in order. The n-th steps of all shards make one round.
     rounds: list[FragmentsByShard] = []
     loads: dict[str, tuple[int, int, int]] = {}  # the number, the rows and the bytes of each shard's last step
-    for piece in deletions + insertions:
+    for piece in deletions + updates + insertions:
         number, row_count, size = loads.get(piece.shard, (0, 0, 0))
         added_rows = len(piece.fragment.batch)
         if row_count and (row_count + added_rows > STEP_ROWS or size + piece.size > STEP_BYTES):

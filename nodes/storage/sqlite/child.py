@@ -64,7 +64,7 @@ class ChildEngine(SqliteEngine):
             key_of = layouts[image.table].key_of
             row = image.row if image.row is not None and is_own(key_of(image.row)) else None
             if image.old_key is not None and is_own(image.old_key):
-                own.append(Image(image.table, image.old_key, image.old_ts, row))
+                own.append(Image(image.table, image.old_key, image.old_ts, row, is_reinsert=image.is_reinsert))
             elif row is not None:
                 own.append(Image(image.table, None, 0, row))
         return own

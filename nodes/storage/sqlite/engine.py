@@ -45,7 +45,7 @@ from nodes.sql.schema import (
     has_only_ready_rows,
 )
 from nodes.sql.time_budget import BudgetExceeded
-from nodes.storage.sqlite import spills
+from nodes.storage.sqlite import reinserts, spills
 from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import (
@@ -198,6 +198,13 @@ class SqliteEngine(SqliteStore):
         return bool(differs) or count == MAX_COMPARED_VERSIONS
 
     # -- apply
+    def begin(self) -> None:
+        super().begin()
+        try:
+            reinserts.create_table(self._main, self._largest_ts)
+        except apsw.Error as error:
+            raise self._fail(error) from error
+
     def commit(self) -> None:
         super().commit()
         self._committed = self._watermarks
@@ -324,11 +331,16 @@ class SqliteEngine(SqliteStore):
         return may_have_more
 
     def _prune_rows(self, limit: int) -> bool:
-        """Deletes expired history, and after that the expired records of spills. Returns True if more may remain."""
+        """Deletes expired history, and after that the expired records of spills and of reinserts. Returns True if more
+        may remain.
+        """
         self._hidden.clear()
         try:
             horizon = self._watermarks.horizon
-            return self._tables.collect_garbage(horizon, limit) or spills.collect_garbage(self._main, horizon)
+            if self._tables.collect_garbage(horizon, limit) or spills.collect_garbage(self._main, horizon):
+                return True
+            # The records of a spill are older than its commit.
+            return reinserts.collect_garbage(self._main, spills.before_all_hidden(self._main, horizon))
         except apsw.Error as error:
             raise self._fail(error) from error
 

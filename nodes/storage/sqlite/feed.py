@@ -70,14 +70,15 @@ class ChangeScanner:
                 raise BudgetExceeded
         return changes, 0
 
-    def versions(self, ts: int, with_old: bool) -> Iterator[tuple[int, list[Any], list[Any] | None, list[Any] | None]]:
-        """Yields the commit timestamp, the key, the old row (None unless `with_old`) and the new row (None for a
-        delete) of each change, for backups (versions.py). The caller must stop after `FeedScan.limit` of them, because
-        the queries find only that many keys, so that later changes could be skipped.
+    def versions(self, ts: int, with_old: bool) -> Iterator[tuple[ChangedKey, list[Any] | None, list[Any] | None]]:
+        """Yields each changed key with its old row (None unless `with_old`) and its new row (None for a delete), for
+        backups (versions.py). The caller must stop after `FeedScan.limit` of them, because the queries find only that
+        many keys, so that later changes could be skipped.
         """
         changed_keys = self._all(ts) if self._scan.part == FeedPart.FIRST_ROWS else self._changed(ts)
-        for earlier_ts, commit_ts, key in changed_keys:
-            yield commit_ts, key, self._row_at(earlier_ts, key) if with_old else None, self._row_at(commit_ts, key)
+        for changed in changed_keys:
+            earlier_ts, commit_ts, key = changed
+            yield changed, self._row_at(earlier_ts, key) if with_old else None, self._row_at(commit_ts, key)
 
     def _change(self, earlier_ts: int, commit_ts: int, key: list[Any]) -> tuple[list[Any] | None, list[Any] | None]:
         """Returns the row before and after a change, as far as they belong to the scan's part.

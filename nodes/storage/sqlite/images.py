@@ -28,6 +28,7 @@ import apsw
 
 from nodes.sql.schema import WIDE_BYTES, Image
 from nodes.sql.time_budget import length_of
+from nodes.storage.sqlite import reinserts
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.errors import STORAGE_ERRORS
 from nodes.storage.sqlite.layout import Layout
@@ -52,7 +53,8 @@ def net_images(
         return [_image(layouts[name], old, new)]
     # The staged images are copied, because later changes overwrite their rows.
     images: list[Image] = [
-        Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes) for image in staged
+        Image(image.table, image.old_key, image.old_ts, image.row, image.old_bytes, image.is_reinsert)
+        for image in staged
     ]
     live: dict[tuple[str, Row], Image] = {}  # rows that this evaluation wrote, by their current key
     deleted: dict[tuple[str, Row], Image] = {}  # committed versions that it deleted, by their old key
@@ -77,6 +79,7 @@ def net_images(
             images.append(image)
         else:
             image.row = None if new is None else layout.values_of(new)
+            image.is_reinsert = new is not None and (old is None or image.is_reinsert)
         if new is not None:
             live[name, layout.stored_key_of(new)] = image
         elif image.old_key is not None:
@@ -185,8 +188,11 @@ def _supersede(connection: SqliteConnection, layout: Layout, image: Image, old_k
     connection.execute(layout.archive, (at, *old_key, image.old_ts))
     if connection.db.changes() != 1:
         raise _mismatch_error(connection, layout, image, "")
-    if not _keeps_key(layout, image):
+    keeps_key = _keeps_key(layout, image)
+    if not keeps_key:
         connection.execute(layout.remove, (*old_key, image.old_ts))
+    if image.row is not None and (image.is_reinsert or not keeps_key):
+        reinserts.record(connection, layout, image, at)
 
 
 def _write(connection: SqliteConnection, layout: Layout, image: Image, row: list[Any], at: int) -> None:

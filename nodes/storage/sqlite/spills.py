@@ -26,6 +26,7 @@ import msgspec
 
 from nodes.core.engine import SpillInfo
 from nodes.sql.schema import UNCOMMITTED, Change, Image
+from nodes.storage.sqlite import reinserts
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped
@@ -87,6 +88,12 @@ def hidden_between(connection: SqliteConnection, table: int, after: int, until: 
     """
     sql = "SELECT begin, end FROM engine_hidden WHERE table_id = ? AND end > ? AND begin <= ? ORDER BY begin"
     return list(connection.execute(sql, (table, after, until))) if _has_tables(connection) else []
+
+
+def before_all_hidden(connection: SqliteConnection, ts: int) -> int:
+    """Returns `ts`, or the last timestamp before the oldest hidden interval if that is earlier."""
+    begins = connection.read("SELECT min(begin) FROM engine_hidden") if _has_tables(connection) else []
+    return min([ts, *[begin - 1 for (begin,) in begins if begin is not None]])
 
 
 def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
@@ -163,6 +170,7 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
     connection.cursor.executemany(layouts[table].remove, versions)
     if connection.db.total_changes() - changes_before != len(versions):
         raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
+    reinserts.forget_spill(connection, table, ts)
     _restore(connection, layouts[table], ts)
     if connection.db.changes():  # the number of restored versions
         _mark_written(connection, txn, table)

@@ -13,11 +13,12 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, FeedPart, FeedScan, TableDef
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, EntryKind, FeedPart, FeedScan, TableDef
 from nodes.sql.versions import RowConverter, definition_version
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.feed import ChangeScanner, size_of
 from nodes.storage.sqlite.layout import COMMITTED
+from nodes.storage.sqlite.reinserts import ReinsertFinder
 from nodes.storage.sqlite.spills import hidden_between, read_timestamp
 from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
 from txstore.errors import SnapshotTooOld
@@ -97,8 +98,10 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
         )
         converter = RowConverter(table)
         read_ts = until if scan.after else read_timestamp(connection, id, until)
-        for ts, key, old_row, row in scanner.versions(read_ts, scan.with_replaced):
-            page.rows.append(converter.version(ts if scan.after else until, key, row))
+        finder = ReinsertFinder(connection, table) if scan.after and table.kind == EntryKind.TABLE else None
+        for (earlier_ts, ts, key), old_row, row in scanner.versions(read_ts, scan.with_replaced):
+            is_reinsert = False if finder is None or row is None else finder.is_reinsert(key, earlier_ts, ts)
+            page.rows.append(converter.version(ts if scan.after else until, key, row, is_reinsert))
             if scan.with_replaced:
                 page.replaced.append(converter.version(ts, key, old_row).values)
             size += size_of(key) + size_of(old_row or ()) + size_of(row or ())

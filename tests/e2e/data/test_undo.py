@@ -9,10 +9,11 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import ANY
 
 import httpx
@@ -31,7 +32,9 @@ from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSuppor
 from txstore.protocol.library_sql import DECISION_CREATE
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
+from txstore.protocol.versions import RowVersion
 from txstore.protocol.visibility import Visibility
+from txstore.server.backups import dump
 from txstore.server.backups.archive import Archive
 from txstore.server.undo import worksheet
 from txstore.server.undo.reversal import open_undo
@@ -220,10 +223,39 @@ PEOPLE = [
 EMPTYING = ["DELETE FROM by_id", "DELETE FROM by_login"]
 DELETE_ADA = "DELETE FROM people WHERE id = 1"
 ADD_BOB = "INSERT INTO people VALUES (1, 'ace', NULL)"
+REINSERT = f"{DELETE_ADA}; {ADD_BOB}"
+FILL_PEOPLE = "INSERT INTO people SELECT generate_series(10, 5000)"  # so many rows are spilled
+BOTH = {"by_id": 1, "by_login": 1}
 COPY_PEOPLE = "ALTER TABLE people ADD number serial"
 # Each case has the mistake, the later commits, and the conflicts by table. "UNDO 0" undoes the first later commit.
+# A semicolon and a space separate the statements of a later commit.
 REPLACEMENTS = {
     "a new parent": (EMPTYING, [DELETE_ADA, ADD_BOB], {"by_id": 1, "by_login": 1}),
+    "a new parent in one transaction": (EMPTYING, [REINSERT], BOTH),
+    "an equal row in one transaction": (["UPDATE people SET bio = NULL"], [REINSERT], {"people": 1}),
+    "a new parent in one statement": (
+        EMPTYING,
+        [f"DO $$BEGIN {DELETE_ADA};{ADD_BOB};UPDATE people SET bio = 'x';END$$"],
+        BOTH,
+    ),
+    "updates of all kinds": (
+        EMPTYING,
+        ["UPDATE people SET bio = md5(bio); UPDATE people SET bio = 'x' WHERE login = 'ace'",
+         f"{ADD_BOB} ON CONFLICT (id) DO UPDATE SET bio = 'y'",
+         "MERGE INTO people USING (VALUES (1)) AS v (n) ON id = n WHEN MATCHED THEN UPDATE SET bio = 'z'",
+         "UPDATE people SET login = 'ada' WHERE id = 1", "UNDO 3",
+         f"DO $$BEGIN {DELETE_ADA};{ADD_BOB};RAISE 'no';EXCEPTION WHEN OTHERS THEN UPDATE people SET bio = 'w';END$$"],
+        {},
+    ),
+    "a reinsert that is undone": (EMPTYING, [REINSERT, "UNDO 0"], {}),
+    "a reinsert that is redone": (EMPTYING, [REINSERT, "UNDO 0", "UNDO 1"], BOTH),
+    "a reinsert across spills": (EMPTYING, [f"{DELETE_ADA}; {FILL_PEOPLE}; {ADD_BOB}"], BOTH),
+    "a reinsert within a spill": (EMPTYING, [f"{REINSERT}; {FILL_PEOPLE}; UPDATE people SET bio = md5(bio)"], BOTH),
+    "a large update": (EMPTYING, [FILL_PEOPLE, "UPDATE people SET bio = md5(bio); UPDATE people SET bio = 'x'"], {}),
+    "a reinsert before a copy": (EMPTYING, [f"{REINSERT}; {COPY_PEOPLE}"], BOTH),
+    "a reinsert after a copy": (EMPTYING, [f"{COPY_PEOPLE}; {REINSERT}"], BOTH),
+    "a key that has shifted": (EMPTYING, ["UPDATE people SET id = id - 1"], {"by_id": 2, "by_login": 2}),
+    "a mistake that reinserts": ([DELETE_ADA, ADD_BOB, "DELETE FROM by_id"], ["UPDATE by_login SET id = 3"], {}),
     "a cascade": ([DELETE_ADA], [ADD_BOB], {"people": 1, "by_id": 1, "by_login": 1}),
     "the row itself": (["UPDATE people SET bio = NULL"], [DELETE_ADA, ADD_BOB], {"people": 1}),
     "a name that has moved": (
@@ -256,7 +288,8 @@ def test_no_row_goes_to_another_that_has_taken_a_key(empty: Cluster, tmp_path: P
     commits: list[str] = []
     for sql in later:
         log.extend()  # so the last commit is only in the store
-        commits.append(undo(empty, commits[int(sql[5:])]).id if sql.startswith("UNDO") else commit(empty, sql))
+        statements = sql.split("; ")
+        commits.append(undo(empty, commits[int(sql[5:])]).id if sql.startswith("UNDO") else commit(empty, *statements))
     reports = [preview(empty, wrong)]
     with without_history():
         reports.append(preview(empty, wrong, archive))
@@ -270,6 +303,29 @@ def test_no_row_goes_to_another_that_has_taken_a_key(empty: Cluster, tmp_path: P
             undo(empty, wrong)
     else:
         assert undo(empty, wrong).rows == 4
+        assert rows_of(empty, "by_id") == ["(1,1)", "(2,2)"]
+
+
+def test_an_update_in_an_old_archive_counts_as_a_reinsert_unless_the_operator_knows_better(
+    empty: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def add_as_before(writer: dump.RowCopier, rows: list[RowVersion]) -> None:
+        add(writer, [RowVersion(row.table, row.key, row.ts, row.values) for row in rows])
+
+    add = dump.RowCopier._add
+    monkeypatch.setattr(dump.RowCopier, "_add", add_as_before)
+    commit(empty, *PEOPLE)
+    archive = Archive(str(tmp_path / "archive"))
+    _, log = start_log(empty, archive)
+    wrong = commit(empty, *EMPTYING)
+    commit(empty, "UPDATE people SET bio = 'new' WHERE id = 1")
+    log.extend()
+    with without_history():
+        report = preview(empty, wrong, archive)
+        assert (report.conflicts, "--assume-updates" in report.warning) == (2, True)
+        with open_undo(empty, archive, wrong) as pending:
+            pending.assumes_updates = True
+            assert pending.apply(False, "tester").rows == 4
 
 
 def test_a_parent_that_is_replaced_after_the_preview_stops_the_undo(empty: Cluster) -> None:
@@ -617,6 +673,7 @@ RANDOM_STATEMENTS = (
     " UPDATE accounts SET name = 'n{b}' WHERE name = 'x'",
     "UPDATE entries SET account = {b} WHERE account = {a}",
     "DELETE FROM accounts WHERE id IN ({a}, {b})",
+    "DELETE FROM accounts WHERE id = {a}; INSERT INTO accounts VALUES ({a}, 'n{a}', 1, NULL)",
     "DELETE FROM entries WHERE id % 5 = {a} % 5",
 )
 CODE_STATEMENT = "UPDATE accounts SET code = {b} WHERE id IN (SELECT min(id) FROM accounts WHERE id >= {a})"
@@ -638,31 +695,55 @@ def with_added_columns(old: tuple[Any, ...], present: tuple[Any, ...] | None, wi
     return (*old, *[values[at] for at in range(len(old), width)])
 
 
-def replaced_keys(commits: list[tuple[State, int | None]], first: int) -> set[tuple[Any, ...]]:
+class Commit(NamedTuple):
+    """Has the state after a commit, the number of the commit that it has undone, and its reinserted keys."""
+
+    state: State
+    undone: int | None = None
+    reinserted: frozenset[tuple[Any, ...]] = frozenset()
+
+
+def run_script(client: Cluster, script: str, before: State) -> tuple[str, Commit]:
+    """Commits the statements, and returns the transaction's id and its effect."""
+    removed: set[tuple[Any, ...]] = set()
+    with client.transaction(TIMEOUT_S) as txn:
+        for sql in script.split(";"):
+            txn.execute(sql)
+            kept = {(table, *row[KEYS[table]]) for table in KEYS for row in txn.execute(f"SELECT * FROM {table}").rows}
+            removed |= before.keys() - kept
+    state = state_of(client)
+    return txn.id, Commit(state, None, frozenset(removed & state.keys()))
+
+
+def replaced_keys(
+    commits: list[Commit], first: int, ignored: Set[tuple[Any, ...]] = frozenset()
+) -> set[tuple[Any, ...]]:
     """Returns the keys whose rows have come or gone from the commit number `first` on, unless that was undone.
 
-    Each commit has the state after it, and the number of the commit that it has undone.
+    The first commit's reinserts of the `ignored` keys do not count.
     """
     replaced_by: dict[tuple[Any, ...], int] = {}
     for number in range(first, len(commits)):
-        state, undone = commits[number]
-        for key in state.keys() ^ commits[number - 1][0].keys():
+        state, undone, reinserted = commits[number]
+        if number == first:
+            reinserted -= ignored
+        for key in (state.keys() ^ commits[number - 1].state.keys()) | reinserted:
             if replaced_by.setdefault(key, number) == undone:
                 del replaced_by[key]
     return set(replaced_by)
 
 
-def model_undo(
-    commits: list[tuple[State, int | None]], number: int, present: State, width: int
-) -> tuple[State, int, int]:
-    """Returns the state after an undo that skips its conflicts, and the numbers of undone and of skipped rows.
+def model_undo(commits: list[Commit], number: int, present: State, width: int) -> tuple[Commit, int, int]:
+    """Returns the commit of an undo that skips its conflicts, and the numbers of undone and of skipped rows.
 
     It tries the whole undo, leaves out the rows that have broken a constraint, and tries again. `width` is the
     present number of columns in `accounts`.
     """
     before, after = commits[number - 1][0], commits[number][0]
     replaced_rows = replaced_keys(commits, number + 1)
-    new_parents = replaced_keys(commits, number) & present.keys()
+    changed = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
+    reinserted = commits[number].reinserted
+    new_parents = replaced_keys(commits, number, reinserted - changed) & present.keys()
 
     def parent_of(key: tuple[Any, ...], row: tuple[Any, ...] | None) -> tuple[Any, ...] | None:
         position = {"accounts": PARENT, "entries": 0}.get(key[0])
@@ -687,7 +768,6 @@ def model_undo(
         for key, row in before.items()
     }
 
-    changed = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
     undone = {key for key in changed if is_unchanged(key)}
     while True:
         final = {key: row for key, row in present.items() if key not in undone}
@@ -701,10 +781,10 @@ def model_undo(
                 blamed.add(key)
             if parent is not None and parent not in final:
                 blamed.add(parent if parent == parent_of(key, present.get(key)) else key)
-            elif parent in new_parents and parent != parent_of(key, present.get(key)):
+            elif parent in new_parents - (reinserted & undone) and parent != parent_of(key, present.get(key)):
                 blamed.add(key)
         if not blamed:
-            return final, len(undone), len(changed - undone)
+            return Commit(final, number, reinserted & undone), len(undone), len(changed - undone)
         assert blamed <= undone
         undone -= blamed
 
@@ -720,7 +800,7 @@ def test_random_histories_agree_with_a_model(
     _, log = start_log(ledger, archive)
     history: list[tuple[str, int]] = []  # the transactions that may be undone, with their places in `commits`
     present = state_of(ledger)
-    commits: list[tuple[State, int | None]] = [(present, None)]
+    commits = [Commit(present)]
     added = 0
     for round in range(rounds):
         statements = [*RANDOM_STATEMENTS, CODE_STATEMENT, CODE_STATEMENT] if added else RANDOM_STATEMENTS
@@ -728,16 +808,16 @@ def test_random_histories_agree_with_a_model(
             numbers = dict(zip("abc", rng.sample(range(1, 9), 3), strict=True))
             script = ";".join(rng.sample(statements, rng.randint(1, 3))).format(**numbers)
             with suppress(ConstraintViolation):
-                transaction = commit(ledger, *script.split(";"))
-                if (state := state_of(ledger)) != present:
+                transaction, effect = run_script(ledger, script, present)
+                if effect.state != present:
                     history.append((transaction, len(commits)))
-                    commits.append((state, None))
-                    present = state
+                commits.append(effect)
+                present = effect.state
         if round % (rounds // len(ADDED_COLUMNS)) == 0:
             commit(ledger, f"ALTER TABLE accounts ADD {ADDED_COLUMNS[added]}")
             added += 1
             present = state_of(ledger)
-            commits.append((present, None))
+            commits.append(Commit(present))
         transaction, number = history.pop(rng.randrange(len(history)))
         expected, undone_rows, skipped_rows = model_undo(commits, number, present, CODE + added)
         is_archived = rng.random() < 0.3
@@ -751,8 +831,8 @@ def test_random_histories_agree_with_a_model(
             if undone_rows:
                 assert pending.apply(bool(skipped_rows), "tester")[1:] == (undone_rows, skipped_rows)
         present = state_of(ledger)
-        assert present == expected
-        commits.append((present, number))
+        assert present == expected.state
+        commits.append(expected._replace(state=present))
         by_index = ledger.query("SELECT id FROM accounts WHERE name IN ('n1', 'n2', 'n3', 'n4') ORDER BY id")
         named = [key[1] for key, row in present.items() if key[0] == "accounts" and row[1] in ("n1", "n2", "n3", "n4")]
         assert [id for (id,) in by_index] == sorted(named)

@@ -93,11 +93,11 @@ def test_a_column_left_out_of_an_insert_takes_its_default(engine: SqliteEngine) 
         (["DELETE FROM t2_1 WHERE id = 1"], [([1], 10, None)]),
         (["DELETE FROM t2_1"], [([1], 10, None), ([2], 10, None), ([3], 10, None)]),
         (["UPDATE t2_1 SET id = 9 WHERE id = 1"], [([1], 10, [9, 100, None])]),
-        (["INSERT OR REPLACE INTO t2_1 (id, balance) VALUES (1, 5)"], [([1], 10, [1, 5, None])]),
+        (["INSERT OR REPLACE INTO t2_1 (id, balance) VALUES (1, 5)"], [([1], 10, [1, 5, None], 0, True)]),
         (["UPDATE OR REPLACE t2_1 SET id = 2 WHERE id = 1"], [([2], 10, None), ([1], 10, [2, 100, None])]),
         (["INSERT INTO t2_1 (id) VALUES (4)", "DELETE FROM t2_1 WHERE id = 4"], []),
         (["INSERT INTO t2_1 (id) VALUES (4)", "UPDATE t2_1 SET balance = 1 WHERE id = 4"], [(None, 0, [4, 1, None])]),
-        (["DELETE FROM t2_1 WHERE id = 1", "INSERT INTO t2_1 (id) VALUES (1)"], [([1], 10, [1, 7, None])]),
+        (["DELETE FROM t2_1 WHERE id = 1", "INSERT INTO t2_1 (id) VALUES (1)"], [([1], 10, [1, 7, None], 0, True)]),
         (["UPDATE t2_1 SET id = 9 WHERE id = 1", "UPDATE t2_1 SET id = 1 WHERE id = 9"], [([1], 10, [1, 100, None])]),
         (["UPDATE t2_1 SET id = 9 WHERE id = 1", "DELETE FROM t2_1 WHERE id = 9"], [([1], 10, None)]),
         (
@@ -113,7 +113,7 @@ def test_a_column_left_out_of_an_insert_takes_its_default(engine: SqliteEngine) 
     ],
 )
 def test_images_name_the_version_they_replace_and_the_final_row(
-    engine: SqliteEngine, statements: list[str], images: list[tuple[Any, int, Any]]
+    engine: SqliteEngine, statements: list[str], images: list[tuple[Any, ...]]
 ) -> None:
     assert images_of(engine, *map(writes, statements)) == [Image(2, *image) for image in images]
 

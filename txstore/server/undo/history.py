@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from txstore.client import Cluster
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, SchemaObject, TxnState
-from txstore.protocol.undo import RowChange
 from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import Archive, BackupError, Inventory, Segment, Timeline, time_text
@@ -201,8 +202,8 @@ class ChangeReader:
         dependents = schema.dependents([version.object for version in catalog.values()], dropped)
         return [table for table in tables if schema.has_own_rows(table) or table not in dependents]
 
-    def _changes(self, versions: Iterable[tuple[RowVersion, Values]]) -> Iterator[tuple[int, RowChange]]:
-        """Turns versions with their old values into changes with the ids of their tables. It skips lost tables."""
+    def _changes(self, versions: Iterable[tuple[RowVersion, Values]]) -> Iterator[tuple[RowVersion, Values]]:
+        """Reduces versions and their old values to the columns that still exist. It skips lost tables."""
         for version, old_values in versions:
             id = version.table
             if id not in self._changed and id not in self._lost:
@@ -211,7 +212,7 @@ class ChangeReader:
                 else:
                     self._lost[id] = self.tables[id].object
             if id in self._changed:
-                yield id, RowChange(version.key, self._values(id, old_values), self._values(id, version.values))
+                yield replace(version, values=self._values(id, version.values)), self._values(id, old_values)
 
     def _follow(self, old: DefinitionVersion) -> Table | None:
         """Finds a table in the present catalog, across its copies. Returns None if its old rows no longer fit."""

@@ -5,7 +5,7 @@ neither Ada's notes nor her old values, even if his row looks just like hers. On
 can tell that, so this module reads them, from the store's history and from the archive.
 
 A row's *state* is whether it exists, with the values to which a foreign key refers. A row is *replaced* once its state
-has changed, until the undo of that very commit changes it back.
+has changed or a commit has deleted it and inserted another (a *reinsert*), until the undo of that very commit.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColum
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import Archive, BackupError, Inventory, Segment, time_text
 from txstore.server.undo.history import Show, Table, archived_rows, inventory_of, refusal, unreadable
-from txstore.server.undo.worksheet import Values, Worksheet
+from txstore.server.undo.worksheet import LaterVersion, Values, Worksheet
 
 UNDONE = "txstore_system_undone"  # each undo inserts the commit timestamp of its transaction there
 READING = "reading later changes"
@@ -55,6 +55,8 @@ class ReplacementFinder:
     """Marks the replaced rows in a worksheet, for the commit at `ts`. Use it once, after the rows have been judged.
 
     `earlier` has the tables from before that commit, by their ids. `archive` is None if the store still has the commit.
+    An old version may not say whether it is a reinsert. It then counts as one and sets `has_doubts`, unless the finder
+    `assumes_updates`.
     """
 
     def __init__(
@@ -65,7 +67,10 @@ class ReplacementFinder:
         earlier: dict[int, DefinitionVersion],
         worksheet: Worksheet,
         show: Show,
+        assumes_updates: bool,
     ) -> None:
+        self.has_doubts = False
+        self._assumes_updates = assumes_updates
         self._cluster = cluster
         self._archive = archive
         self._ts = ts
@@ -160,17 +165,27 @@ class ReplacementFinder:
             if row.table == self._undone_id and row.values is not None:
                 self._undone[row.ts] = int(row.values[0] or 0)
         self._worksheet.add_later(
-            (source.rule, row.key, row.ts, source.state(row.values)) for row in rows for source in self._sources_of(row)
+            LaterVersion(source.rule, row.key, row.ts, source.state(row.values), self._is_reinsert(row))
+            for row in rows
+            for source in self._sources_of(row)
         )
 
-    def _sources_of(self, row: RowVersion) -> list[_Source]:
-        return [source for source in self._sources.get(row.table, ()) if row.ts > source.after]
+    def _is_reinsert(self, row: RowVersion) -> bool | None:
+        # If the transaction itself has put an equal row in the place of another, the undo has nothing to change there.
+        if row.ts == self._ts and not self._worksheet.has_change(row.table, row.key):
+            return False
+        return bool(row.is_reinsert) if self._assumes_updates else row.is_reinsert
 
-    def _states_before(self, versions: Iterable[tuple[RowVersion, Values]]) -> Iterator[tuple[int, bytes, int, Values]]:
+    def _sources_of(self, row: RowVersion) -> list[_Source]:
+        # The transaction that fills a copy may go on to replace some of its rows.
+        sources = self._sources.get(row.table, ())
+        return [source for source in sources if row.ts > source.after or (row.ts == source.after and row.is_reinsert)]
+
+    def _states_before(self, versions: Iterable[tuple[RowVersion, Values]]) -> Iterator[LaterVersion]:
         """Takes versions with the values that they have replaced, and yields the states just before them."""
         for row, replaced in versions:
             for source in self._sources_of(row):
-                yield source.rule, row.key, row.ts - 1, source.state(replaced)
+                yield LaterVersion(source.rule, row.key, row.ts - 1, source.state(replaced))
 
     def _add_first_states(self, inventory: Inventory, watches: list[Watch]) -> None:
         """Adds the states from before the commit, because the archive does not say what a version has replaced.
@@ -188,7 +203,7 @@ class ReplacementFinder:
         files = inventory.files_for(self._ts - 1) if searched else []
         for rows in archived_rows(inventory.timeline, files, set(searched), self._show):
             self._worksheet.add_later(
-                (source.rule, row.key, row.ts, source.state(row.values))
+                LaterVersion(source.rule, row.key, row.ts, source.state(row.values))
                 for row in rows
                 for source in searched[row.table]
                 if row.ts < self._ts
@@ -197,12 +212,15 @@ class ReplacementFinder:
     def _replaced_keys(self, watch: Watch) -> Iterator[bytes]:
         for key, versions in groupby(self._worksheet.later(watch.rule), key=itemgetter(0)):
             replaced_at = 0
-            for (_, _, old), (_, ts, new) in pairwise(versions):
-                if ts <= watch.after or old == new:
+            is_doubtful = False
+            for (_, _, old, _), (_, ts, new, is_reinsert) in pairwise(versions):
+                if ts <= watch.after or (old == new and is_reinsert is False):
                     continue
                 if not replaced_at:
                     replaced_at = ts
+                    is_doubtful = old == new and is_reinsert is None
                 elif self._undone.get(ts) == replaced_at:
                     replaced_at = 0
             if replaced_at:
+                self.has_doubts |= is_doubtful
                 yield key

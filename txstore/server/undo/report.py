@@ -14,6 +14,10 @@ from txstore.server.undo.worksheet import Conflict, Counts, Worksheet
 
 MAX_VALUE_CHARACTERS = 40
 OTHER_DATABASES = "The transaction has also written to other PostgreSQL databases. The undo leaves those as they are."
+OLD_CHANGES = (
+    "Some rows may conflict only because txstore 0.5.0 or earlier has stored a later change, without saying whether it "
+    "has updated a row or replaced it. If you know that those were updates, run `undo` with --assume-updates."
+)
 
 _REASONS = {
     KeyKind.UNIQUE: "another row has its old value in the unique index {name}",

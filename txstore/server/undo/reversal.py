@@ -32,7 +32,7 @@ from txstore.server.operations import audit
 from txstore.server.undo import worksheet as worksheets
 from txstore.server.undo.history import ChangeReader, Show, Table, commit_timestamp, refusal
 from txstore.server.undo.replacements import ReplacementFinder
-from txstore.server.undo.report import OTHER_DATABASES, Report, describe_table
+from txstore.server.undo.report import OLD_CHANGES, OTHER_DATABASES, Report, describe_table
 from txstore.wording import counted
 
 DEFAULT_LIMIT = 10
@@ -87,7 +87,7 @@ class Undo:
     `report` describes the last judgement of the rows, with up to `limit` rows and conflicts of each table. `show` gets
     the progress. `confirmed_skips` is the number of conflicts that the operator has seen and agreed to skip, or None if
     nobody was asked. Skipped rows can never be undone, so more conflicts than that stop the undo. The
-    transaction may have changed only databases that `visibility` shows.
+    transaction may have changed only databases that `visibility` shows. `assumes_updates` is as in `ReplacementFinder`.
     """
 
     def __init__(
@@ -103,6 +103,7 @@ class Undo:
         self.show = show
         self.confirmed_skips: int | None = None
         self.visibility = EVERYTHING
+        self.assumes_updates = False
         self._cluster = cluster
         self._archive = archive
         self._transaction = transaction
@@ -131,6 +132,8 @@ class Undo:
     def apply_and_log(self, skips_conflicts: bool, by: str, via: Via) -> Undone:
         """Works like `apply`, and writes the attempt and its outcome to the log of operations."""
         what = f"undo {self._transaction}{' --skip-conflicts' if skips_conflicts else ''}"
+        if self.assumes_updates:
+            what += " --assume-updates"
         return audit.logged(what, by, via, lambda: self.apply(skips_conflicts, by), str)
 
     def _read(self) -> None:
@@ -147,6 +150,8 @@ class Undo:
         tables = reader.read(self._archive)
         if closed := [table.database for table in tables if not self.visibility.shows(table.database)]:
             raise Forbidden(f'the transaction has changed the database "{closed[0]}", to which you may not connect')
+        if self.assumes_updates:
+            self._worksheet.assume_updates()
         self._tables = tables
         self._earlier = reader.tables
         self._is_archived = reader.is_archived
@@ -193,10 +198,15 @@ class Undo:
             worksheet.add_findings(row_ids, answer)
         # In a transaction, the rows and their parents are locked by now, so no later commit can replace them.
         archive = self._archive if self._is_archived else None
-        ReplacementFinder(self._cluster, archive, self._ts, self._earlier, worksheet, show).mark(self._tables)
+        finder = ReplacementFinder(
+            self._cluster, archive, self._ts, self._earlier, worksheet, show, self.assumes_updates
+        )
+        finder.mark(self._tables)
         worksheet.find_conflicts()
         tables = [describe_table(worksheet, table, self._catalog, self._limit) for table in self._tables]
         self.report = Report(time_text(self._ts), tables, self._warning)
+        if finder.has_doubts and self.report.conflicts:
+            self.report.warning = f"{self._warning} {OLD_CHANGES}".lstrip()
         return self.report
 
     def _statements(self, step: str, command: str, query: str) -> Iterator[tuple[list[int], Statement]]:

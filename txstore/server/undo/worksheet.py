@@ -22,6 +22,7 @@ import msgspec
 
 from txstore.errors import TooLarge
 from txstore.protocol.undo import Findings, KeyKind, ParentColumns, RowChange
+from txstore.protocol.versions import RowVersion
 
 BATCH_ROWS = 2_000
 BATCH_BYTES = 1 << 20
@@ -29,13 +30,15 @@ BUSY_STEPS = 100_000  # instructions of SQLite between two calls of `on_busy`
 
 Values = list[str | None] | None
 
-# In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`. The row
+# In `changes`, an image is NULL if there was no row. `before_ts` is the timestamp of the version in `before`, and
+# `is_reinsert` is as in `RowVersion`. The row
 # of a conflict has either an `obstacle`, or the delta that was refused in this `round`. `completed` has the images to
 # write, if the table has columns that the transaction never saw. `later` has versions of the rows that are
 # watched for a replacement (replacements.py), and a value `is_new` if its `holder` has replaced another.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
-CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, UNIQUE (tbl, key));
+CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, is_reinsert,
+    is_update AS (before IS NOT NULL AND after IS NOT NULL AND is_reinsert IS false), UNIQUE (tbl, key));
 CREATE INDEX changes_by_table ON changes (tbl);
 CREATE TABLE deltas (rule, value, kind, row INTEGER, is_gain, PRIMARY KEY (row, rule, kind, is_gain, value))
     WITHOUT ROWID;
@@ -43,7 +46,7 @@ CREATE INDEX deltas_by_value ON deltas (rule, value);
 CREATE TABLE value_counts (rule, value, is_of_children, count, holder, is_new DEFAULT false,
     PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
 CREATE INDEX value_counts_by_holder ON value_counts (rule, holder) WHERE holder IS NOT NULL;
-CREATE TABLE later (rule, key, ts, state, PRIMARY KEY (rule, key, ts)) WITHOUT ROWID;
+CREATE TABLE later (rule, key, ts, state, is_reinsert, PRIMARY KEY (rule, key, ts)) WITHOUT ROWID;
 CREATE TABLE completed (row INTEGER PRIMARY KEY, before, after);
 CREATE TABLE conflicts (row INTEGER PRIMARY KEY, round, obstacle, rule, kind);
 CREATE INDEX conflicts_by_round ON conflicts (round)"""
@@ -71,24 +74,26 @@ FROM outcomes CROSS JOIN deltas USING (rule, value) WHERE CASE kind
     WHEN {KeyKind.PARENT} THEN NOT is_gain AND gains = 0 AND children > 0 END"""
 # This adds a version if its row is a parent in that foreign key, or one that the transaction has left in that table.
 _ADD_LATER = """
-INSERT OR IGNORE INTO later SELECT ?1, ?2, ?3, ?4
+INSERT INTO later SELECT ?1, ?2, ?3, ?4, ?5
 WHERE EXISTS (SELECT 1 FROM value_counts WHERE rule = ?1 AND holder = ?2)
-    OR EXISTS (SELECT 1 FROM changes WHERE tbl = ?1 AND key = ?2 AND after IS NOT NULL)"""
+    OR EXISTS (SELECT 1 FROM changes WHERE tbl = ?1 AND key = ?2 AND after IS NOT NULL)
+ON CONFLICT DO UPDATE SET is_reinsert = is_reinsert OR ?5"""
 _REPLACED = "it was deleted later, and another row has taken its key"
 
 _HAS_NO_CONFLICT = "id NOT IN (SELECT row FROM conflicts)"
 _GAINS_UNIQUE = f"EXISTS (SELECT 1 FROM deltas WHERE row = id AND kind = {KeyKind.UNIQUE} AND is_gain)"
 _WRITABLE = f"""(
 SELECT id, key, coalesce(completed.before, changes.before) AS before, coalesce(completed.after, changes.after) AS after,
-    completed.row IS NOT NULL AS is_complete
+    is_update, completed.row IS NOT NULL AS is_complete
 FROM changes LEFT JOIN completed ON completed.row = id WHERE tbl = ? AND {_HAS_NO_CONFLICT})"""
-# Each of these three finds the id, the key, the two images and `is_complete` of some changes of a table.
-ALL = "SELECT id, key, before, after, false FROM changes WHERE tbl = ? ORDER BY id"
-# A row that takes a unique value may have to wait until another has given it up. So it is only removed at first.
+# Each of these three finds the id, the key, the two images, `is_update` and `is_complete` of some changes of a table.
+ALL = "SELECT id, key, before, after, is_update, false FROM changes WHERE tbl = ? ORDER BY id"
+# A row that takes a unique value may have to wait until another has given it up. So it is only removed at first,
+# from the indexes at least.
 FIRST_WRITES = f"""
-SELECT * FROM (SELECT id, key, CASE WHEN NOT {_GAINS_UNIQUE} THEN before END AS before, after, is_complete
+SELECT * FROM (SELECT id, key, CASE WHEN NOT {_GAINS_UNIQUE} THEN before END AS before, after, is_update, is_complete
     FROM {_WRITABLE} ORDER BY id) WHERE before IS NOT NULL OR after IS NOT NULL"""
-LAST_WRITES = f"SELECT id, key, before, NULL, is_complete FROM {_WRITABLE} WHERE {_GAINS_UNIQUE} ORDER BY id"
+LAST_WRITES = f"SELECT id, key, before, NULL, is_update, is_complete FROM {_WRITABLE} WHERE {_GAINS_UNIQUE} ORDER BY id"
 
 
 class Counts(NamedTuple):
@@ -98,6 +103,19 @@ class Counts(NamedTuple):
     updated: int
     deleted: int
     conflicts: int
+
+
+class LaterVersion(NamedTuple):
+    """Gives the `state` that a watched row has from `ts` on (replacements.py). `is_reinsert` is as in `RowVersion`.
+
+    The `rule` is the id of a foreign key for a parent, and that of its table for a row of the transaction.
+    """
+
+    rule: int
+    key: bytes
+    ts: int
+    state: Values
+    is_reinsert: bool | None = False
 
 
 class Conflict(NamedTuple):
@@ -133,10 +151,18 @@ class Worksheet:
     def clear(self) -> None:
         self._db.execute("DELETE FROM changes")
 
-    def add(self, changes: Iterable[tuple[int, RowChange]]) -> None:
-        """Adds changes with their tables. It ignores one whose row it already has."""
-        rows = ((table, change.key, _encoded(change.before), _encoded(change.after)) for table, change in changes)
-        self._db.executemany("INSERT OR IGNORE INTO changes (tbl, key, before, after) VALUES (?, ?, ?, ?)", rows)
+    def add(self, changes: Iterable[tuple[RowVersion, Values]]) -> None:
+        """Adds the commit's versions with the values that they have replaced. It ignores a row that it already has."""
+        rows = ((new.table, new.key, _encoded(old), _encoded(new.values), new.is_reinsert) for new, old in changes)
+        insert = "INSERT OR IGNORE INTO changes (tbl, key, before, after, is_reinsert) VALUES (?, ?, ?, ?, ?)"
+        self._db.executemany(insert, rows)
+
+    def assume_updates(self) -> None:
+        """Takes each change for an update if it is not known to be a reinsert."""
+        self._db.execute("UPDATE changes SET is_reinsert = false WHERE is_reinsert IS NULL")
+
+    def has_change(self, table: int, key: bytes) -> bool:
+        return self._db.execute("SELECT 1 FROM changes WHERE tbl = ? AND key = ?", (table, key)).fetchone() is not None
 
     def offer_old_versions(self, versions: Iterable[tuple[int, bytes, int, Values]]) -> None:
         """Takes (table, key, timestamp, values) in any order. The newest of a changed row becomes its old version."""
@@ -154,13 +180,13 @@ class Worksheet:
         """Yields the changes that the query finds (ALL, FIRST_WRITES or LAST_WRITES), by their ids."""
         batch: dict[int, RowChange] = {}
         size = 0
-        for id, key, before, after, is_complete in self._db.execute(query, (table,)):
+        for id, key, before, after, is_update, is_complete in self._db.execute(query, (table,)):
             row_size = len(before or b"") + len(after or b"")
             if batch and (len(batch) == BATCH_ROWS or size + row_size > BATCH_BYTES):
                 yield batch
                 batch = {}
                 size = 0
-            batch[id] = RowChange(key, _decoded(before), _decoded(after), bool(is_complete))
+            batch[id] = RowChange(key, _decoded(before), _decoded(after), bool(is_update), bool(is_complete))
             size += row_size
         if batch:
             yield batch
@@ -194,24 +220,24 @@ class Worksheet:
         value_counts = ((*value, count, holders[value] or None) for value, count in counts.items())
         self._db.executemany("INSERT OR REPLACE INTO value_counts VALUES (?, ?, ?, ?, ?, false)", value_counts)
 
-    def add_later(self, versions: Iterable[tuple[int, bytes, int, Values]]) -> None:
-        """Takes (rule, key, timestamp, state) in any order, and keeps those of the rows on which the undo relies.
-
-        The rule is the id of a foreign key for a parent, and that of its table for a row of the transaction.
-        """
-        self._db.executemany(_ADD_LATER, ((rule, key, ts, _encoded(state)) for rule, key, ts, state in versions))
+    def add_later(self, versions: Iterable[LaterVersion]) -> None:
+        """Takes versions in any order, and keeps those of the rows on which the undo relies."""
+        rows = ((rule, key, ts, _encoded(state), is_reinsert) for rule, key, ts, state, is_reinsert in versions)
+        self._db.executemany(_ADD_LATER, rows)
 
     def has_later(self, rule: int) -> bool:
         return self._db.execute("SELECT 1 FROM later WHERE rule = ?", (rule,)).fetchone() is not None
 
     def add_first_state(self, rule: int, state: Values) -> None:
         """Gives each row that has later versions this state before them."""
-        insert = "INSERT OR IGNORE INTO later SELECT DISTINCT rule, key, 0, ? FROM later WHERE rule = ?"
+        insert = "INSERT OR IGNORE INTO later SELECT DISTINCT rule, key, 0, ?, false FROM later WHERE rule = ?"
         self._db.execute(insert, (_encoded(state), rule))
 
-    def later(self, rule: int) -> Iterator[tuple[bytes, int, bytes | None]]:
-        """Yields the key, the timestamp and the encoded state of each later version, in this order."""
-        yield from self._db.execute("SELECT key, ts, state FROM later WHERE rule = ? ORDER BY key, ts", (rule,))
+    def later(self, rule: int) -> Iterator[tuple[bytes, int, bytes | None, bool | None]]:
+        """Yields the key, the timestamp, the encoded state and `is_reinsert` of each later version, in this order."""
+        query = "SELECT key, ts, state, is_reinsert FROM later WHERE rule = ? ORDER BY key, ts"
+        for key, ts, state, is_reinsert in self._db.execute(query, (rule,)):
+            yield key, ts, state, None if is_reinsert is None else bool(is_reinsert)
 
     def mark_replaced(self, rule: int, keys: Iterable[bytes]) -> None:
         """Notes that the rows with these keys are not those that the transaction knew."""

@@ -151,7 +151,7 @@ class WriteSet:
             delete, insert = (image, existing.image) if image.row is None else (existing.image, image)
             assert delete.row is None, "a step has written a key outside of its planned locks"
             assert insert.old_key is None, "a step has written a key outside of its planned locks"
-            image = Image(image.table, delete.old_key, delete.old_ts, insert.row, delete.old_bytes)
+            image = Image(image.table, delete.old_key, delete.old_ts, insert.row, delete.old_bytes, is_reinsert=True)
         self._change(image.table, path[-1], Write(image, path))
 
     def take_for_spill(self, tables: Sequence[int]) -> list[list[Write]]:

@@ -34,19 +34,35 @@ class Command(BaseCommand):
         mode.add_argument("--dry-run", action="store_true", help="only show the changes and the conflicts")
         parser.add_argument("--skip-conflicts", action="store_true", help="leave those rows, and undo the others")
         parser.add_argument(
+            "--assume-updates",
+            action="store_true",
+            help="trust that no transaction from before txstore 0.6.0 has deleted a row and inserted its key again",
+        )
+        parser.add_argument(
             "--limit",
             type=bulk.positive,
             default=DEFAULT_LIMIT,
             help="list this many rows and conflicts of each table (default: %(default)s)",
         )
 
-    def handle(self, *, transaction: str, yes: bool, dry_run: bool, skip_conflicts: bool, limit: int, **_: Any) -> None:
+    def handle(
+        self,
+        *,
+        transaction: str,
+        yes: bool,
+        dry_run: bool,
+        skip_conflicts: bool,
+        assume_updates: bool,
+        limit: int,
+        **_: Any,
+    ) -> None:
         is_applying = False
         try:
             with (
                 store.operator_client() as cluster,
                 open_undo(cluster, configured_archive(), transaction, limit=limit) as undo,
             ):
+                undo.assumes_updates = assume_updates
                 if not yes:
                     with _progress(undo):
                         preview = undo.preview()
