@@ -736,6 +736,7 @@ class Fragment(msgspec.Struct, array_like=True):
     is_scan: bool = False  # it reads its table without a bound on the first key column; only the statistics use this
     # If the entries of an index do not keep their values, this has the texts for such an error (gather/duplicates.py).
     shown_values: dict[bytes, str] | None = None
+    shows_row_key: bool = False  # such an error may show the primary key of the row to which an entry points
 
     @property
     def is_insert(self) -> bool:

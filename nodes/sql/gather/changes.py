@@ -170,6 +170,7 @@ def steps(
     deletions: list[Piece] = []
     updates: list[Piece] = []
     insertions: list[Piece] = []
+    shown_tables = [delta.table.name for delta in changes if delta.table.id in shown_keys]
     for delta in changes:
         writer = TableWriter(delta.table) if writers is None else writers[delta.table.id]
         # An update may keep its keys, so it asks only for NX (FOR NO KEY UPDATE). The shard sees which keys really
@@ -186,6 +187,9 @@ def steps(
                 piece.fragment.shows_rows_from = 0
             if added and delta.table.detail is not None and duplicates.loses_values(delta.table):
                 _add_shown_values(delta.table, added, changes)
+        if added and delta.table.is_stored_index and delta.table.depends_on[0] in shown_tables:
+            for piece in added:
+                piece.fragment.shows_row_key = True
         insertions += added
     # Each shard's pieces fill its steps in order. The n-th steps of all shards make one round.
     rounds: list[FragmentsByShard] = []

@@ -6,8 +6,7 @@ shard or the check that finds the duplicate calls `detail_of`.
 The entries of an index do not keep the value of a NUMERIC, nor that of a text which is compared without its case or its
 accents. So the gateway sends these values along with the entries (`shown_values`).
 
-*Left out*: such keys in a deferrable index, or in one with an expression. Their errors have no DETAIL. Neither has a
-duplicate primary key that the shard of an index has noticed first (nodes/storage/sqlite/errors.py).
+*Left out*: such keys in a deferrable index, or in one with an expression. Their errors have no DETAIL.
 """
 
 from __future__ import annotations

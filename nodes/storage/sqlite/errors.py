@@ -117,7 +117,11 @@ def insertion_error(
         return violation
     if table.kind == EntryKind.INDEX and indexes.has_tie(table, params):
         # Such entries are equal only if their rows have the same primary key, which another shard may report later.
-        return _duplicate(next((entry for entry in catalog() if entry.name == table.depends_on[0]), table))
+        indexed = next((entry for entry in catalog() if entry.name == table.depends_on[0]), table)
+        violation = _duplicate(indexed)
+        if fragment.shows_row_key and indexed is not table:
+            violation.info.detail |= duplicates.detail_of(indexed, indexes.row_key(table, list(params)))
+        return violation
     if fragment.shows_rows_from < 0:
         return violation
     params = params[fragment.shows_rows_from :]

@@ -199,8 +199,7 @@ def test_a_row_that_is_inserted_twice_violates_its_primary_key(
                     with pytest.raises(psycopg.errors.UniqueViolation) as caught, block():
                         connection.execute(f"INSERT INTO repeated VALUES {rows}")
                     diag = caught.value.diag
-                    assert diag.message_detail in (None, f"Key (id)=({number}) already exists.")
-                    shown.append((diag.message_primary, diag.table_name, diag.constraint_name))
+                    shown.append((diag.message_primary, diag.message_detail, diag.table_name, diag.constraint_name))
         connection.execute("DROP TABLE repeated")
         return shown
 
