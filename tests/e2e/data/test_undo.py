@@ -156,6 +156,20 @@ user.groups.add(Group.objects.get(name="writers"))"""
     with pytest.raises(httpx.HTTPStatusError, match="403"):
         clerk.submit("/admin/console/", f"/admin/undo/{wrong}/", {"action": "preview"})
 
+    script = """from django.contrib.auth.models import *
+user = User.objects.create_user("warden", password="long and secret", is_staff=True)
+user.user_permissions.set(Permission.objects.filter(codename__in=["operate", "read"]))"""
+    web.manage("shell", "--command", script)
+    warden = AdminClient(web.address)
+    warden.post("/admin/login/", {"username": "warden", "password": "long and secret", "next": "/admin/"})
+    assert "entries: 12 updated" in warden.get(job)
+    ledger.execute("REVOKE CONNECT ON DATABASE txstore FROM PUBLIC", timeout=TIMEOUT_S)
+    try:
+        with pytest.raises(httpx.HTTPStatusError, match="403"):
+            warden.get(job)
+    finally:
+        ledger.execute("GRANT CONNECT ON DATABASE txstore TO PUBLIC", timeout=TIMEOUT_S)
+
 
 def test_conflicts_are_judged_again_under_locks_and_two_operators_undo_once(ledger: Cluster) -> None:
     wrong = commit(ledger, "INSERT INTO accounts VALUES (7, 'n7', 0)", "UPDATE entries SET amount = 0 WHERE id = 1")
@@ -339,11 +353,14 @@ def test_a_parent_that_is_replaced_after_the_preview_stops_the_undo(empty: Clust
 
 
 def test_an_operator_needs_connect_on_the_database(ledger: Cluster) -> None:
-    with open_undo(ledger, None, commit(ledger, "DELETE FROM entries")) as pending:
-        pending.visibility = Visibility({"other": "@other#7/"})
-        with pytest.raises(Forbidden, match="may not connect"):
-            pending.preview()
-        assert pending.report is None
+    """The refusals of the last two transactions would name their tables."""
+    statements = ("DELETE FROM entries", "DELETE FROM audit", "DROP TABLE audit")
+    for transaction in [commit(ledger, sql) for sql in statements]:
+        with open_undo(ledger, None, transaction) as pending:
+            pending.visibility = Visibility({"other": "@other#7/"})
+            with pytest.raises(Forbidden, match="may not connect"):
+                pending.preview()
+            assert pending.report is None
 
 
 def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Cluster) -> None:

@@ -8,6 +8,7 @@ from django.urls import path
 from django.views.decorators.http import require_POST
 
 from monitoring.pages.views import render_page, staff_page
+from monitoring.viewers import visibility_of
 from txstore.errors import StoreError
 from txstore.server.models import OPERATE, READ, Via
 from txstore.server.operations.tasks import run_in_worker
@@ -36,12 +37,17 @@ def start(request: HttpRequest, id: str) -> HttpResponse:
 
 @staff_page
 def job(request: HttpRequest, job_id: str) -> HttpResponse:
-    """Shows the progress or the outcome of a job. The page reloads itself until the job has ended."""
+    """Shows the progress or the outcome of a job. The page reloads itself until the job has ended.
+
+    The viewer needs CONNECT on the transaction's database, whoever has started the job.
+    """
     _require_operator(request)
     try:
         shown = find_job(job_id)
         if shown is None:
             raise Http404("there is no such job")
+        if not shown.is_visible(visibility_of(request.user)):
+            raise PermissionDenied
         response = render_page(request, "txstore/undo", "Undo", {"job": shown})
         if shown.state != JobState.RUNNING:
             return response

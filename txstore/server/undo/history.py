@@ -96,7 +96,8 @@ class ChangeReader:
     """Fills a worksheet with the changes of the commit at `ts`. Their values are those of `Table.columns`.
 
     `spans_other_databases` says that the commit has also decided writes to PostgreSQL databases. Only the history tells
-    that, because the archive has no decisions.
+    that, because the archive has no decisions. `namespaces` are those of the objects that the result or the error of
+    `read` may name.
     """
 
     def __init__(self, cluster: Cluster, ts: int, worksheet: Worksheet, show: Show) -> None:
@@ -105,6 +106,7 @@ class ChangeReader:
         self._worksheet = worksheet
         self._show = show
         self.spans_other_databases = False
+        self.namespaces: set[str] = set()
         self.is_archived = False  # the store has forgotten the commit
         self.present = schema.catalog_after({}, dump.read_definitions(cluster, 0, 0)[1])
         self._databases = {database.namespace: database.name for database in cluster.databases("", TIMEOUT_S)}
@@ -181,7 +183,8 @@ class ChangeReader:
             for id, version in catalog.items()
             if version.object.kind == schema.TABLE and _is_of_user(version.object) and not version.is_staged
         }
-        if any(_is_of_user(version.object) for version in at_commit):
+        if redefined := [version.object for version in at_commit if _is_of_user(version.object)]:
+            self.namespaces.update(namespace_of(obj.name) for obj in redefined)
             reason = "the transaction has changed the schema or truncated a table, and undo reverses only rows"
             raise refusal(f"{reason}. {self._restore_advice(self._redefined(catalog, at_commit))}")
 
@@ -207,6 +210,7 @@ class ChangeReader:
         for version, old_values in versions:
             id = version.table
             if id not in self._changed and id not in self._lost:
+                self.namespaces.add(namespace_of(self.tables[id].object.name))
                 if table := self._follow(self.tables[id]):
                     self._changed[id] = table
                 else:

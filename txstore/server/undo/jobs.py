@@ -18,6 +18,7 @@ from django.db import connections
 
 from monitoring.viewers import visibility_of
 from txstore.errors import UNDEFINED_TABLE, StoreError, TxnOutcome
+from txstore.protocol.visibility import Visibility
 from txstore.server import store
 from txstore.server.models import Via
 from txstore.server.operations.tasks import worker_command
@@ -59,7 +60,9 @@ class JobState(StrEnum):
 
 
 class Job(msgspec.Struct):
-    """The state of a job. `message` has its progress, its outcome or its error. `confirmed_skips` is as in `Undo`."""
+    """The state of a job. `message` has its progress, its outcome or its error. `confirmed_skips` and `namespaces` are
+    as in `Undo`. A job of version 0.5.0 lacks the latter.
+    """
 
     transaction: str
     action: Action
@@ -67,6 +70,11 @@ class Job(msgspec.Struct):
     state: JobState = JobState.RUNNING
     message: str = "beginning"
     report: Report | None = None
+    namespaces: list[str] | None = None
+
+    def is_visible(self, visibility: Visibility) -> bool:
+        """Returns whether the job tells only of databases that `visibility` shows."""
+        return visibility.is_unlimited if self.namespaces is None else visibility.shows_namespaces(self.namespaces)
 
 
 @worker_command
@@ -75,7 +83,7 @@ def start_undo_job(
 ) -> str:
     """Starts a job for the operator `by`, and returns its id. The web server calls this through `run_in_worker`."""
     job_id = uuid4().hex
-    job = Job(transaction, Action(action), confirmed_skips)
+    job = Job(transaction, Action(action), confirmed_skips, namespaces=[])
     store.cluster().execute(_CREATE, timeout=timeout)
     store.cluster().execute(_EXPIRE, timeout=timeout)
     _save(job_id, job)
@@ -134,6 +142,7 @@ def _work(job: Job, by: str, via: Via) -> None:
                 else:
                     job.message = str(undo.apply_and_log(job.action == Action.UNDO_SKIPPING, by, via))
             finally:
+                job.namespaces = undo.namespaces  # first, because another thread saves the job at any time
                 job.report = undo.report
         state = JobState.DONE
     except StoreError as error:

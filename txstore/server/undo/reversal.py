@@ -87,7 +87,8 @@ class Undo:
     `report` describes the last judgement of the rows, with up to `limit` rows and conflicts of each table. `show` gets
     the progress. `confirmed_skips` is the number of conflicts that the operator has seen and agreed to skip, or None if
     nobody was asked. Skipped rows can never be undone, so more conflicts than that stop the undo. The
-    transaction may have changed only databases that `visibility` shows. `assumes_updates` is as in `ReplacementFinder`.
+    transaction may have changed only databases that `visibility` shows. `namespaces` are those of the databases
+    that the report or an error tells of. `assumes_updates` is as in `ReplacementFinder`.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class Undo:
         self.show = show
         self.confirmed_skips: int | None = None
         self.visibility = EVERYTHING
+        self.namespaces: list[str] = []
         self.assumes_updates = False
         self._cluster = cluster
         self._archive = archive
@@ -147,9 +149,12 @@ class Undo:
             if error.info.sqlstate != UNDEFINED_TABLE:  # nothing was ever undone
                 raise
         reader = ChangeReader(self._cluster, self._ts, self._worksheet, self.show)
-        tables = reader.read(self._archive)
-        if closed := [table.database for table in tables if not self.visibility.shows(table.database)]:
-            raise Forbidden(f'the transaction has changed the database "{closed[0]}", to which you may not connect')
+        try:
+            tables = reader.read(self._archive)
+        finally:  # a refusal names tables too
+            if not self.visibility.shows_namespaces(reader.namespaces):
+                raise Forbidden("the transaction has changed a database to which you may not connect")
+            self.namespaces = sorted(reader.namespaces)
         if self.assumes_updates:
             self._worksheet.assume_updates()
         self._tables = tables
