@@ -26,6 +26,7 @@ isolation as any other.
 from __future__ import annotations
 
 import hashlib
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -50,7 +51,7 @@ from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import PlanKind, Scan, TriggerEvent
 from nodes.sql.schema import RowLocks, WaitPolicy
-from txstore.errors import LockNotAvailable, TooLarge
+from txstore.errors import ConstraintViolation, LockNotAvailable, TooLarge
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
 from txstore.protocol.roles import ADMIN
@@ -62,6 +63,17 @@ MAX_NARROW_RUNS = 16  # after this many runs have found new rows, later ones rea
 MAX_FOOTPRINTS = 2_000
 MAX_ANTICIPATED_BYTES = 256 << 10  # of the rows that a statement reads before its first run
 SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more rows than its LIMIT
+
+
+class _Preview(NamedTuple):
+    """Holds the `snapshot` of consecutive previews, and the locked `rows` and the `narrow_runs` from before them.
+
+    They share one snapshot, because each new one could find another version of a row that others keep changing.
+    """
+
+    snapshot: TxnSnapshotAccess
+    rows: list[dict[bytes, None]]
+    narrow_runs: int
 
 
 class CodeExecutor(ExternalExecutor):
@@ -96,8 +108,8 @@ class CodeExecutor(ExternalExecutor):
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs
         self._clock_readings = list(self._gathered.random_seed.clock_readings)  # the next run gets these times again
-        self._preview: ShardReads | None = None  # serves the reads while they are previewed
-        self._confirmed: list[dict[bytes, None]] | None = None  # the rows without the previewed ones, if there are any
+        self._preview: _Preview | None = None  # if some of the rows are only previewed
+        self._unlocked_reads: ShardReads | None = None  # serves the reads while they are previewed
         self._has_guessed = False  # it has taken values of sequences before its first run
 
     async def _run_and_check(self) -> GatherResult:
@@ -225,7 +237,7 @@ class CodeExecutor(ExternalExecutor):
         work.marked_tables = list(self._row_marks)
         work.clock_readings = self._clock_readings
         self._discovery.drawn = set(ranges.blocks())
-        self._discovery.has_previews = self._confirmed is not None
+        self._discovery.has_previews = self._preview is not None
         task = EvaluateCode(EvaluateExternal(work, self._files, self._directory), self._is_external, self._discovery)
         run: CodeResult = await self._reads.compute(task)
         if run.result.is_stale:
@@ -442,8 +454,10 @@ class CodeExecutor(ExternalExecutor):
         self._has_new_rows = False
         if run.may_have_secret_keys and await self._preview_reads(run):
             return True
-        had_previews = self._drop_previews()
+        preview = self._drop_previews()
         if run.chosen and not await self._lock_peeked(run.chosen):
+            if preview is not None:  # losing a race for a row must not lead to whole tables
+                self._narrow_runs = preview.narrow_runs
             return True
         with_rows = list[int]()
         for planning in sorted({scan.planning for scan in self._plan.scans}):
@@ -463,7 +477,7 @@ class CodeExecutor(ExternalExecutor):
             self._require_range_locks()
             await self._write_whole_to_files(self._position(id))
         self._count_run(self._has_new_rows or must_draw_again)
-        will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table or had_previews
+        will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table or preview is not None
         if will_differ or not run.is_complete:
             self._forget_lock_errors()
         return will_differ or bool(run.chosen)
@@ -479,37 +493,62 @@ class CodeExecutor(ExternalExecutor):
         """
         reads = self._reads
         takes_locks = run.chosen or run.result.dependent_reads or (self._plan.scans and reads.searches is None)
-        if not takes_locks or self._discovery.reads_whole_tables or not isinstance(reads.access, LockingAccess):
+        if not (takes_locks or run.withholding_keys) or self._discovery.reads_whole_tables:
             return False
-        confirmed = self._confirmed or [dict(rows) for rows in self._rows]
-        snapshot = SnapshotAccess(self._gateway.reads, reads.user)
-        snapshot.txn = reads.access.session.txn
-        self._preview = ShardReads(reads.statements, reads.access, reads.user, reads.deadline)
-        self._preview.searches = reads.searches or TxnSnapshotAccess(snapshot, reads.access)
+        if not isinstance(reads.access, LockingAccess):
+            return False
+        preview = self._preview or self._begin_preview(reads.access)
+        self._unlocked_reads = ShardReads(reads.statements, reads.access, reads.user, reads.deadline)
+        self._unlocked_reads.searches = preview.snapshot
         try:
             for planning in sorted({scan.planning for scan in self._plan.scans}):
                 await self._read_scans_of(planning)
             await self._add_rows(run.result.dependent_reads)
         finally:
-            self._preview = None
+            self._unlocked_reads = None
         if not self._has_new_rows and run.is_complete:
-            return False
-        self._confirmed = confirmed
+            if await self._satisfies_keys(run, preview.snapshot):
+                return False
+            self._discovery.exact_keys |= run.withholding_keys
+        self._preview = preview
         self._count_run(self._has_new_rows)
         self._discovery.known = self._known
         self._discovery.peeked = self._peeked  # SKIP LOCKED has locked none of the rows that it has chosen
-        self._forget_lock_errors()
+        # The scans before a failed lock have all their rows, so a handler gets its error again while it finds its own.
+        if not run.is_complete:
+            self._forget_lock_errors()
         return True
 
-    def _drop_previews(self) -> bool:
-        """Drops the rows that were only previewed, and returns whether the last run had any."""
-        confirmed = self._confirmed
-        self._confirmed = None
-        if confirmed is None:
+    def _begin_preview(self, access: LockingAccess) -> _Preview:
+        snapshot = access.snapshot or SnapshotAccess(self._gateway.reads, self._reads.user)
+        snapshot.txn = access.session.txn
+        return _Preview(TxnSnapshotAccess(snapshot, access), [dict(rows) for rows in self._rows], self._narrow_runs)
+
+    async def _satisfies_keys(self, run: CodeResult, snapshot: TxnSnapshotAccess) -> bool:
+        """Returns whether the snapshot shows that the run's writes violate none of its `withholding_keys`.
+
+        Only otherwise must PostgreSQL check them itself, which takes a run for each parent, and stronger locks.
+        """
+        outcome = run.result
+        if outcome.error is not None or outcome.change_files or run.lacks_changes:
+            return not run.withholding_keys
+        reads = ShardReads(self._reads.statements, snapshot, self._reads.user, self._reads.deadline)
+        checks = [check.before_writes() for check in outcome.checks if check.constraint.name in run.withholding_keys]
+        try:
+            await reads.check(checks)
+        except ConstraintViolation:
             return False
-        for table in range(len(self._rows)):
-            self._rows[table] = confirmed[table] if table < len(confirmed) and table not in self._complete else {}
         return True
+
+    def _drop_previews(self) -> _Preview | None:
+        """Drops the rows that were only previewed. Returns their preview, or None if the last run had none."""
+        preview = self._preview
+        self._preview = None
+        if preview is not None:
+            for table in range(len(self._rows)):
+                is_kept = table < len(preview.rows) and table not in self._complete
+                self._rows[table] = preview.rows[table] if is_kept else {}
+        return preview
 
     def _keep_readings_before(self, run: CodeResult, scans: list[int]) -> bool:
         """Lets the next run repeat only the times from before the first of these scans, which have found rows.
@@ -575,8 +614,8 @@ class CodeExecutor(ExternalExecutor):
         """Offers the next run the free rows that a scan with SKIP LOCKED has peeked at."""
         scan = self._plan.scans[number]
         peeked = self._discovery.peeked
-        is_offered = scan.wait == WaitPolicy.SKIP_LOCKED and scan.table not in self._complete and self._preview is None
-        if is_offered and fetched.packed:
+        is_offered = scan.wait == WaitPolicy.SKIP_LOCKED and self._unlocked_reads is None
+        if is_offered and fetched.packed and scan.table not in self._complete:
             earlier = peeked[scan.table][1] if scan.table in peeked else []
             peeked[scan.table] = scan, earlier + fetched.packed
             self._has_new_rows = True
@@ -620,8 +659,8 @@ class CodeExecutor(ExternalExecutor):
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
         """Returns the rows of the reads, or None if they are too many for memory."""
         try:
-            if self._preview is not None:
-                return await self._preview.fetch(list(map(_without_locks, plans)))
+            if self._unlocked_reads is not None:
+                return await self._unlocked_reads.fetch(list(map(_without_locks, plans)))
             return await self._reads.fetch(plans)
         except TooLarge as error:
             if not is_overflow(error.info):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from nodes.pgwire import tuning
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
@@ -37,6 +37,7 @@ _MARK = "IF pg_catalog.txstore_mark() THEN END IF"
 _WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
 _PASS_ON_STOP = "IF pg_catalog.txstore_is_stop(SQLERRM) THEN RAISE; END IF;"
 _CATCHING_STOPS = {"others", "object_not_in_prerequisite_state", "'55000'"}
+_BEFORE_BLOCKS = (";", ">", "declare", "begin", "then", "else", "loop")
 _TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
 _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
 _DECLARES_TIME = re.compile(
@@ -183,13 +184,23 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
 def _passing_on_stops(body: str) -> str:
     """Lets each exception handler that may catch the error of a closed table raise it again."""
     tokens = tokenize(body) if "exception" in body.lower() else []
-    words = [token.text for token in tokens]
+    words = [";", *[token.text for token in tokens], ";"]
     edits = []
-    for at, (before, word) in enumerate(pairwise(words)):
-        if word == "when" and before in ("exception", ";") and "then" in words[at:]:
-            end = words.index("then", at)
-            if _CATCHING_STOPS.intersection(words[at:end]):
-                then = tokens[end]
+    enclosing = []  # the first words of the open blocks and CASEs, or "exception" where a block has got to its handlers
+    for at, (before, word, after) in enumerate(zip(words, words[1:], words[2:], strict=False), 1):
+        if before in (".", "as"):  # a column may have any name there
+            continue
+        is_block = word == "begin" and (before in _BEFORE_BLOCKS or not enclosing)
+        if is_block or (word == "case" and before != "end"):
+            enclosing.append(word)
+        elif word == "end" and after not in ("if", "loop"):
+            del enclosing[-1:]
+        elif word == "exception" and after == "when" and enclosing[-1:] == ["begin"]:
+            enclosing[-1] = word
+        elif word == "when" and before in ("exception", ";", "then") and enclosing[-1:] == ["exception"]:
+            conditions = list(takewhile(lambda later: later != "then", words[at:-2]))
+            if _CATCHING_STOPS.intersection(conditions):
+                then = tokens[at + len(conditions) - 1]
                 edits.append((then, f"{body[then.start : then.end]}{_EDGE} {_PASS_ON_STOP}{_EDGE}"))
     return text.StatementText(body, TextKind.QUERY).edited(edits).sql
 

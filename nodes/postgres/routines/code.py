@@ -175,6 +175,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     # It has had rows that its caller may not read, and has gone on where it lacked others. So the keys that it has
     # looked for may be secrets which the real run would never use.
     may_have_secret_keys: bool = False
+    withholding_keys: set[str] = set()  # the foreign keys whose error might have ended it, had PostgreSQL checked them
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -658,7 +659,11 @@ class _Dependencies:
         planner.finish()
         discovery.closed_lookups = discovery.closed_lookups | planner.closed_lookups
         self._add_sequences(locked_ids)
+        withholding_keys = {ref.key.name for ref in _immediate_keys(planner.plan, discovery) if self._may_withhold(ref)}
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
+        if discovery.is_guarded:
+            discovery.exact_keys |= withholding_keys
+        outcome.withholding_keys = withholding_keys - discovery.exact_keys
         discovery.is_replayed = self._recorder.changes_schema
         needs_details = self._needs_details(whole)
         self._add_conflicts(None if self._recorder.is_bulk and not needs_details else versions, before)
@@ -860,14 +865,13 @@ class _Dependencies:
 
     def _exact_keys(self) -> set[str]:
         """Returns the foreign keys that PostgreSQL must check itself, after each nested statement. A check after the
-        whole statement is too late if a handler or a later write could mend the violation, or if code could go on
-        with withheld rows.
+        whole statement is too late if a handler or a later write could mend the violation.
         """
         names = set()
         operations = self._planner.operations
         for reference in _immediate_keys(self._planner.plan, self._discovery):
             may_catch = self._catches and (reference.child in operations or reference.parent in operations)
-            if may_catch or self._planner.may_mend(reference) or self._may_withhold(reference):
+            if may_catch or self._planner.may_mend(reference):
                 names.add(reference.key.name)
         return names
 

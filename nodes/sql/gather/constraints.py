@@ -110,6 +110,14 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
                 raise self.violation([row[position] for position in detail.columns])
         return None
 
+    def before_writes(self) -> ConstraintCheck:
+        """Returns the check of a foreign key for rows that lack the statement's writes. The parents of new children
+        must exist there, and removed parents must have no children.
+        """
+        if self.reason == CheckReason.REMOVED_PARENTS:
+            return msgspec.structs.replace(self, step=1, is_recheck=True)
+        return msgspec.structs.replace(self, reason=CheckReason.NEW_KEY)
+
     def holds_with(self, packed: PackedRows) -> bool:
         """Runs the step with these rows, and returns whether they prove that the constraint holds. Raises
         ConstraintViolation.
