@@ -91,11 +91,13 @@ class HttpJob:
         elif now > self._deadline:
             self._stop(self._rejection("has waited too long for a thread"))
         elif self._started and not self.response.done():
-            interrupt = partial(self.response.get_loop().call_soon_threadsafe, self._interrupt)
+            soon = self.response.get_loop().call_soon_threadsafe
             if (session := self.environ.get(BROWSER_SESSION_KEY)) is not None:
-                watches[self] = Watch(session, partial(interrupt, "has lost its session"))
+                watches[self] = Watch(session, partial(soon, self._interrupt, "has lost its session"))
             elif self.caller.has_token and self.caller.is_authenticated:
-                watches[self] = Watch(authorization_of(self.scope), partial(interrupt, "has lost its token"))
+                watches[self] = Watch(
+                    authorization_of(self.scope), partial(soon, self._interrupt, "has lost its token")
+                )
 
     def _interrupt(self, reason: str) -> None:
         self._stop(self._interruption(reason))
