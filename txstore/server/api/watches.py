@@ -43,22 +43,29 @@ class Watch(NamedTuple):
 
 watches: dict[Hashable, Watch] = {}
 """Any thread may add and remove watches, under a key of its choice."""
-_idle_ms = 0  # after this time without a call, the nodes end a transaction themselves
 
 
-def watch_transaction(id: str, user: int, header: str, idle_ms: int = 0) -> None:
-    """Watches an open transaction under its id, for as long as it can live without another call.
+class TransactionWatcher:
+    """Watches open transactions, and remembers after which idle time the nodes end one themselves."""
 
-    Its next call may go to another server, which then does the same. `idle_ms` is known when it begins.
-    """
-    global _idle_ms
-    _idle_ms = idle_ms or _idle_ms
-    watches[id] = Watch(
-        header,
-        lambda: store.cluster().on_behalf_of(user).cancel(id),
-        lambda owner: is_admitted(owner, Action.WRITE_SOME),
-        time.monotonic() + (MAX_TIMEOUT_MS + _idle_ms) / 1000,
-    )
+    def __init__(self) -> None:
+        self._idle_ms = 0
+
+    def watch(self, id: str, user: int, header: str, idle_ms: int = 0) -> None:
+        """Watches a transaction under its id, for as long as it can live without another call.
+
+        Its next call may go to another server, which then does the same. `idle_ms` is known when it begins.
+        """
+        self._idle_ms = idle_ms or self._idle_ms
+        watches[id] = Watch(
+            header,
+            lambda: store.cluster().on_behalf_of(user).cancel(id),
+            lambda owner: is_admitted(owner, Action.WRITE_SOME),
+            time.monotonic() + (MAX_TIMEOUT_MS + self._idle_ms) / 1000,
+        )
+
+
+transaction_watcher = TransactionWatcher()
 
 
 def watch_lease(id: str, user: int, header: str, ttl_ms: int) -> None:

@@ -23,7 +23,7 @@ from txstore.server.api.endpoints.transactions import Reply, Result, Statements
 from txstore.server.api.endpoints.txn_status import read_id
 from txstore.server.api.fields import Input, TransactionId, matching
 from txstore.server.api.permissions import ABORT_PERMISSIONS, TABLE_PERMISSIONS, ends_as_operator
-from txstore.server.api.watches import watch_transaction, watches
+from txstore.server.api.watches import transaction_watcher, watches
 from txstore.server.models import Via
 from txstore.server.operations import audit
 
@@ -71,7 +71,7 @@ class RolledBack(Struct):
 def _watch(request: ApiRequest, id: str) -> None:
     """Ties the caller's transaction to the token of this call."""
     if not ids.is_key(read_id(id)) and owner_of(id) == request.user.pk:
-        watch_transaction(id, request.user.pk, request.META["HTTP_AUTHORIZATION"])
+        transaction_watcher.watch(id, request.user.pk, request.META["HTTP_AUTHORIZATION"])
 
 
 class StatementsView(StoreView):

@@ -27,7 +27,7 @@ from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
 from txstore.server.api.fields import Count, Input, Time, Timestamp, TransactionId, doc, matching, timestamp
 from txstore.server.api.permissions import denial_message
 from txstore.server.api.validation import check_text
-from txstore.server.api.watches import watch_transaction
+from txstore.server.api.watches import transaction_watcher
 from txstore.server.databases.models import NAME_PATTERN
 from txstore.server.databases.transaction import transact
 from txstore.server.models import READ, WRITE
@@ -282,7 +282,7 @@ def _begin(request: ApiRequest, body: Begin, key: str) -> Begun:
     if not is_admitted(request.user, Action.WRITE_SOME):
         raise PermissionDenied(denial_message(request, WRITE))
     info = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
-    watch_transaction(info.id, request.user.pk, request.META["HTTP_AUTHORIZATION"], info.idle_ms)
+    transaction_watcher.watch(info.id, request.user.pk, request.META["HTTP_AUTHORIZATION"], info.idle_ms)
     expires_at = datetime.now(UTC) + timedelta(milliseconds=min(info.idle_ms, info.lifetime_ms))
     return Begun(info.id, TxnState.ACTIVE, time_to_json(expires_at), idle_ms=info.idle_ms, lives_ms=info.lifetime_ms)
 
