@@ -12,16 +12,16 @@ WRITE = "txstore.write"
 TIMEOUT_S = 2.0
 
 
-def visibility_of(user: Any) -> Visibility:
+def visibility_of(user: Any, timeout_s: float = TIMEOUT_S, unanswered: Visibility = NOTHING) -> Visibility:
     """Returns the databases that a user who may read the store may also connect to. A writer may connect to all.
 
-    Any other user sees nothing, and neither does a reader while no node answers.
+    Any other user sees nothing. While no node answers, a reader gets `unanswered`.
     """
     if not user.has_perm(READ):
         return NOTHING
     if user.has_perm(WRITE):
         return EVERYTHING
     try:
-        return collect.cluster().on_behalf_of(user.pk).visibility(TIMEOUT_S)
+        return collect.cluster().on_behalf_of(user.pk).visibility(timeout_s)
     except StoreError:
-        return NOTHING
+        return unanswered

@@ -25,6 +25,7 @@ from urllib.parse import parse_qsl, urlencode
 import msgspec
 from django.contrib.auth.models import User
 
+from monitoring.viewers import visibility_of
 from txstore.client.blocking import read_feed
 from txstore.client.feeds import MIN_POLL_S
 from txstore.errors import BadRequest, StoreError, TooManyRequests
@@ -37,7 +38,6 @@ from txstore.server import store
 from txstore.server.api.watches import Watch, watches
 from txstore.server.config.environment import WebLimits
 from txstore.server.config.http import PRIVILEGES_TS, SHARED_FEED
-from txstore.server.models import READ, WRITE
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.jobs import authorization_of
 from txstore.server.web.responses import RawResponse, problem
@@ -211,16 +211,13 @@ def _feed_of(scope: Any, user: int, first: RawResponse) -> FeedName:
 
 def _may_share(user: User, database: str) -> bool:
     """Returns whether the user may still read every table of the database."""
-    return user.has_perm(READ) and (user.has_perm(WRITE) or _visibility(user.pk, int(time.monotonic())).shows(database))
+    return _cached_visibility(user, int(time.monotonic())).shows(database)
 
 
 @lru_cache(maxsize=1_000)
-def _visibility(user: int, second: int) -> Visibility:
-    """Asks the nodes to which databases the user may connect, once in each `second` for all of its streams."""
-    try:
-        return store.cluster().on_behalf_of(user).visibility(RETRY_S)
-    except StoreError:  # a stream outlasts an outage, in which its tail gets no pages either
-        return EVERYTHING
+def _cached_visibility(user: User, second: int) -> Visibility:
+    """Asks once in each `second` for all streams of the user. They outlast an outage, in which no pages come either."""
+    return visibility_of(user, RETRY_S, unanswered=EVERYTHING)
 
 
 def _with_query(scope: Any, query: dict[str, Any]) -> Any:
