@@ -29,9 +29,18 @@ from txstore.server.accounts.encryption import encrypt
 from txstore.server.config.data_dir import write_atomically
 from txstore.server.state import remote
 from txstore.server.state.remote import Head, Snapshot, Version
-from txstore.server.state.tables import Changes, Rows, decrypted, difference, execute, last_id, shared_tables, skip_ids
+from txstore.server.state.tables import (
+    ADMIN_TOKEN,
+    Changes,
+    Rows,
+    decrypted,
+    difference,
+    execute,
+    last_id,
+    shared_tables,
+    skip_ids,
+)
 
-ADMIN_TOKEN = "txstore_admintoken"
 # These are prefixes of table names: of those that the roles follow from, and of all that decide who may log in.
 ROLE_TABLES = ("auth_", "txstore_roleoptions")
 ACCESS_TABLES = (*ROLE_TABLES, "knox_", "txstore_sqlpassword", ADMIN_TOKEN)

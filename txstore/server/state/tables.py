@@ -44,6 +44,7 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "monitoring.Invariant": {},
     "monitoring.Violation": {},
 }
+ADMIN_TOKEN = "txstore_admintoken"
 PERMISSION = "permission_id"  # In the store, this column has the permission's name.
 # These many-to-many relations give rights. Each has the column of the holder, and that of what it holds.
 LINKS = {

@@ -19,7 +19,6 @@ Row = dict[str, Any]
 USERS = "auth_user"
 GROUPS = "auth_group"
 TOKENS = "knox_authtoken"
-ADMIN_TOKEN = "txstore_admintoken"
 ROLE_OPTIONS = "txstore_roleoptions"
 DATABASES = "databases_database"
 
@@ -52,7 +51,7 @@ _PASSED_ON = {
     SUPERUSER: Right(RightKind.ROLE, ADMIN),
     Right(RightKind.PERMISSION, CREATE_DATABASE): Right(RightKind.PERMISSION, CREATE_DATABASE),  # by SET ROLE
 }
-ROLE_TABLES = frozenset({USERS, GROUPS, ROLE_OPTIONS, DATABASES, *LINKS})
+RIGHTS_TABLES = frozenset({USERS, GROUPS, ROLE_OPTIONS, DATABASES, *LINKS})  # these say who has which rights
 
 
 class Accounts:
@@ -150,7 +149,7 @@ class Transition:
     @cached_property
     def changed_roles(self) -> list[int]:
         """The ids of the users and groups that are new, deleted, or changed in any way."""
-        if ROLE_TABLES.isdisjoint(self.tables):
+        if RIGHTS_TABLES.isdisjoint(self.tables):
             return []
 
         def state(accounts: Accounts, id: int) -> object:

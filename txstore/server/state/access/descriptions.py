@@ -6,7 +6,8 @@
 from collections.abc import Iterator
 
 from txstore.protocol.audit import AccessChange
-from txstore.server.state.access.accounts import ADMIN_TOKEN, DATABASES, TOKENS, USERS, Row, Transition
+from txstore.server.state.access.accounts import DATABASES, TOKENS, USERS, Row, Transition
+from txstore.server.state.tables import ADMIN_TOKEN
 
 _DATABASE_FIELDS = ("name", "host", "port", "database", "user", "sslmode")
 

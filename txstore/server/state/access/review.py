@@ -3,8 +3,8 @@
 from txstore.protocol.requests import Statement
 from txstore.server.accounts import actors
 from txstore.server.state.access import consequences, descriptions, rules
-from txstore.server.state.access.accounts import ADMIN_TOKEN, ROLE_TABLES, TOKENS, Accounts, Transition
-from txstore.server.state.tables import Rows, shared_tables
+from txstore.server.state.access.accounts import RIGHTS_TABLES, TOKENS, Accounts, Transition
+from txstore.server.state.tables import ADMIN_TOKEN, Rows, shared_tables
 
 
 def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
@@ -14,7 +14,7 @@ def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
     changed. Returns the statements for the audit log, which must commit with it. Raises Forbidden or another
     StoreError.
     """
-    if written.isdisjoint({*ROLE_TABLES, TOKENS, ADMIN_TOKEN}) or actors.only_checks_password.get():
+    if written.isdisjoint({*RIGHTS_TABLES, TOKENS, ADMIN_TOKEN}) or actors.only_checks_password.get():
         return []
     actor = actors.current()
     transition = _transition(before)
