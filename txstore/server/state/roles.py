@@ -8,19 +8,18 @@ afterwards, and the nodes accept its list only if they still have that version.
 """
 
 import threading
-from collections import defaultdict
 from functools import lru_cache
 
-from django.contrib.auth.models import Group, User
 from django.db import connection
 from msgspec.structs import replace
 
 from txstore.errors import Conflict, StoreError, Unavailable
 from txstore.protocol import roles
-from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL, Role, role_name
+from txstore.protocol.roles import BUILT_IN, Role, role_name
 from txstore.server import store
-from txstore.server.models import CREATE_DATABASE, READ, WRITE, RoleOptions
+from txstore.server.models import CREATE_DATABASE
 from txstore.server.state import remote, replica
+from txstore.server.state.access.accounts import SUPERUSER, Accounts
 
 ATTEMPTS = 5
 
@@ -54,44 +53,23 @@ def _derive() -> dict[int, Role]:
 
     If two have the same name, a user keeps it before a group, and a group before a built-in role.
     """
-    users = User.objects.order_by("pk").values_list("pk", "username", "is_active", "is_superuser")
-    by_id = {
-        FIRST_USER + pk: Role(FIRST_USER + pk, name, may_log_in=is_active, is_superuser=is_superuser)
-        for pk, name, is_active, is_superuser in users
-    }
-    by_id |= {
-        FIRST_GROUP + group.pk: Role(FIRST_GROUP + group.pk, group.name) for group in Group.objects.order_by("pk")
-    }
-    # Memberships come from SQL's GRANT, from Django's groups, and from the permissions to read and to write.
-    member_of = defaultdict(list, RoleOptions.objects.values_list("role", "member_of"))
-    for user, group in User.groups.through.objects.values_list("user", "group"):
-        member_of[FIRST_USER + user].append(FIRST_GROUP + group)
-    # READ_ALL is the built-in role pg_read_all_data, and ADMIN is the role postgres.
-    for permission, built_in in ((READ, READ_ALL), (WRITE, ADMIN)):
-        for id in _holders(permission):
-            member_of[id].append(built_in)
-    ids = {*by_id, *[role.id for role in BUILT_IN]}
-    creators = _holders(CREATE_DATABASE)
+    accounts = Accounts.present()
+    ids = {*accounts.names, *[role.id for role in BUILT_IN]}
+    by_id: dict[int, Role] = {}
     names = set[str]()
-    # Give each role its final name, and drop its memberships in roles that have been deleted.
-    for id, role in by_id.items():
-        name = role_name(role.name, id, role.name in names)
-        memberships = tuple(sorted(ids.intersection(member_of[id])))
-        by_id[id] = replace(role, name=name, member_of=memberships, may_create_databases=id in creators)
-        names.add(name)
+    for id, name in sorted(accounts.names.items()):
+        by_id[id] = Role(
+            id,
+            role_name(name, id, name in names),
+            tuple(sorted(ids & accounts.member_of(id))),
+            may_log_in=id in accounts.users and bool(accounts.users[id]["is_active"]),
+            may_create_databases=accounts.has_directly(id, CREATE_DATABASE),
+            is_superuser=SUPERUSER in accounts.direct_rights[id],
+        )
+        names.add(by_id[id].name)
     return by_id | {
         role.id: replace(role, name=f"txstore_{role.name}") if role.name in names else role for role in BUILT_IN
     }
-
-
-def _holders(permission: str) -> set[int]:
-    """Returns the ids of the superusers, and of the roles that have the permission directly."""
-    app_label, codename = permission.split(".")
-    having = {"permission__content_type__app_label": app_label, "permission__codename": codename}
-    users = User.user_permissions.through.objects.filter(**having).values_list("user", flat=True)
-    superusers = User.objects.filter(is_superuser=True).values_list("pk", flat=True)
-    groups = Group.permissions.through.objects.filter(**having).values_list("group", flat=True)
-    return {FIRST_USER + pk for pk in (*users, *superusers)} | {FIRST_GROUP + pk for pk in groups}
 
 
 def publish() -> None:

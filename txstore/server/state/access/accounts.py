@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL
 from txstore.server.models import CREATE_DATABASE, READ, WRITE
-from txstore.server.state.tables import LINKS, PERMISSION, Rows
+from txstore.server.state.tables import LINKS, PERMISSION, Rows, shared_tables
 
 Row = dict[str, Any]
 
@@ -42,15 +42,9 @@ class Right(NamedTuple):
 SUPERUSER = Right(RightKind.STATUS, "superuser")
 STAFF = Right(RightKind.STATUS, "staff")
 
-# Each of these tables gives the role in its first column the right in its second one.
 _FIRST_ROLE = {"user_id": FIRST_USER, "group_id": FIRST_GROUP}
-# The members of a role with one of these rights get the second one in SQL (state/roles.py).
-_PASSED_ON = {
-    Right(RightKind.PERMISSION, READ): Right(RightKind.ROLE, READ_ALL),
-    Right(RightKind.PERMISSION, WRITE): Right(RightKind.ROLE, ADMIN),
-    SUPERUSER: Right(RightKind.ROLE, ADMIN),
-    Right(RightKind.PERMISSION, CREATE_DATABASE): Right(RightKind.PERMISSION, CREATE_DATABASE),  # by SET ROLE
-}
+# A role with one of these permissions is a member of that built-in role: pg_read_all_data, or postgres.
+_BUILT_IN_ROLES = {READ: READ_ALL, WRITE: ADMIN}
 RIGHTS_TABLES = frozenset({USERS, GROUPS, ROLE_OPTIONS, DATABASES, *LINKS})  # these say who has which rights
 
 
@@ -59,6 +53,11 @@ class Accounts:
 
     def __init__(self, read: Callable[[str], Rows]) -> None:
         self.rows = cache(read)
+
+    @classmethod
+    def present(cls) -> Accounts:
+        """Returns the accounts as this thread's connection sees them."""
+        return cls(lambda name: shared_tables()[name].rows())
 
     def row(self, table: str, key: object) -> Row | None:
         text = self.rows(table).get(str(key))
@@ -109,10 +108,20 @@ class Accounts:
         reached = set[int]()
         while pending := _roles_in(rights) - reached:
             reached |= pending
-            for right in [right for id in pending for right in self.direct_rights[id]]:
-                if right.kind == RightKind.ROLE or right in _PASSED_ON:
-                    rights.add(_PASSED_ON.get(right, right))
+            for id in pending:
+                rights |= {Right(RightKind.ROLE, other) for other in self.member_of(id)}
+                if self.has_directly(id, CREATE_DATABASE):  # its members get that by SET ROLE
+                    rights.add(Right(RightKind.PERMISSION, CREATE_DATABASE))
         return rights
+
+    def has_directly(self, role: int, permission: str) -> bool:
+        """Returns whether the role itself has the permission, as each superuser does."""
+        return not self.direct_rights[role].isdisjoint({SUPERUSER, Right(RightKind.PERMISSION, permission)})
+
+    def member_of(self, role: int) -> set[int]:
+        """Returns a role's direct memberships in SQL: from GRANT, from Django's groups, and from its permissions."""
+        built_in = {id for permission, id in _BUILT_IN_ROLES.items() if self.has_directly(role, permission)}
+        return _roles_in(self.direct_rights[role]) | built_in
 
     def title(self, role: int) -> str:
         """Returns a text such as "user ada"."""

@@ -4,7 +4,7 @@ from txstore.protocol.requests import Statement
 from txstore.server.accounts import actors
 from txstore.server.state.access import consequences, descriptions, rules
 from txstore.server.state.access.accounts import RIGHTS_TABLES, TOKENS, Accounts, Transition
-from txstore.server.state.tables import ADMIN_TOKEN, Rows, shared_tables
+from txstore.server.state.tables import ADMIN_TOKEN, Rows
 
 
 def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
@@ -25,5 +25,5 @@ def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
 
 
 def _transition(before: dict[str, Rows]) -> Transition:
-    new = Accounts(lambda name: shared_tables()[name].rows())
+    new = Accounts.present()
     return Transition(Accounts(lambda name: before[name] if name in before else new.rows(name)), new, set(before))
