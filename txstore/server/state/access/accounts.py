@@ -168,6 +168,10 @@ class Transition:
         return [id for id in ids if state(self.before, id) != state(self.after, id)]
 
 
+def is_active_superuser(user: Row) -> bool:
+    return bool(user["is_active"] and user["is_superuser"])
+
+
 def _right(column: str, value: Any) -> Right:
     if column == PERMISSION:
         app, _model, codename = value.split(".", 2)

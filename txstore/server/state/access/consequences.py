@@ -8,7 +8,7 @@ from knox.models import AuthToken
 
 from txstore.server.accounts import actors, stamps, tokens
 from txstore.server.models import TokenMaker
-from txstore.server.state.access.accounts import TOKENS, USERS, Row, Transition
+from txstore.server.state.access.accounts import TOKENS, USERS, Transition, is_active_superuser
 
 
 def apply(transition: Transition, actor: actors.Actor) -> None:
@@ -23,15 +23,11 @@ def apply(transition: Transition, actor: actors.Actor) -> None:
             stamps.renew(new["id"])
         if has_new_password and not actors.keeps_tokens.get():
             revoked |= {token["digest"] for token in transition.before.all(TOKENS) if token["user_id"] == new["id"]}
-        if _is_active_superuser(old) and not _is_active_superuser(new):
+        if is_active_superuser(old) and not is_active_superuser(new):
             revoked |= _made_for_others(new["id"])
     if ended := tokens.with_descendants(revoked):
         AuthToken.objects.filter(pk__in=ended).delete()
         TokenMaker.objects.filter(pk__in=ended).delete()
-
-
-def _is_active_superuser(user: Row) -> bool:
-    return bool(user["is_active"] and user["is_superuser"])
 
 
 def _made_for_others(user: int) -> set[str]:

@@ -26,6 +26,7 @@ from txstore.server.state.access.accounts import (
     Right,
     RightKind,
     Transition,
+    is_active_superuser,
 )
 
 
@@ -63,7 +64,7 @@ def _keep_a_superuser(transition: Transition) -> None:
 
 def _superusers(accounts: Accounts) -> dict[int, bool]:
     """Returns whether each active superuser has the staff status."""
-    return {id: user["is_staff"] for id, user in accounts.users.items() if user["is_superuser"] and user["is_active"]}
+    return {id: user["is_staff"] for id, user in accounts.users.items() if is_active_superuser(user)}
 
 
 def _keep_names_apart(transition: Transition) -> None:
