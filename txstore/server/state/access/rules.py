@@ -88,8 +88,8 @@ def _require_rights(transition: Transition, actor: int) -> None:
             own.add(Right(RightKind.DATABASE, new["id"]))
         elif old is not None and Right(RightKind.DATABASE, old["id"]) not in own:
             raise _refusal(f"You may not use the registered database {old['name']}, so you cannot change it")
-    for name in {role.name for role in BUILT_IN}.intersection(_new_names(transition).values()):
-        raise _refusal(f"{name} is a built-in role, whose name only a superuser may give away")
+    if reserved := {role.name for role in BUILT_IN}.intersection(_new_names(transition).values()):
+        raise _refusal(f"{min(reserved)} is a built-in role, whose name only a superuser may give away")
     for accounts, problem in ((before, "has"), (transition.after, "would have")):
         for id in filter(accounts.names.__contains__, transition.changed_roles):
             if lacking := _first_lacking(accounts.rights(id) - own, own):
