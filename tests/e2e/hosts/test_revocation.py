@@ -1,4 +1,4 @@
-"""What one host takes away ends the SQL sessions on another, whatever they are doing."""
+"""Tests that a change of access on one host ends the SQL sessions on another, whatever they are doing."""
 
 import base64
 import hashlib

@@ -26,7 +26,7 @@ from txstore.server.models import Via
 
 
 class Actor(NamedTuple):
-    """Who asks for a change, by which way, and from which network address.
+    """Says who asks for a change, by which way, and from which network address.
 
     `user` is the primary key of the user whose rights count, 0 for nobody, or None for a system user. A user has shown
     either the token with the digest `token`, or a password at a time when it had the `stamp` (stamps.py).

@@ -24,7 +24,7 @@ DATABASES = "databases_database"
 
 
 class RightKind(StrEnum):
-    """What a `Right` refers to. The values appear in messages."""
+    """Says what a `Right` refers to. The values appear in messages."""
 
     STATUS = "status"
     PERMISSION = "permission"
@@ -33,7 +33,7 @@ class RightKind(StrEnum):
 
 
 class Right(NamedTuple):
-    """Something that a role has. `key` is the name of a status or a permission, or the id of a role or a database."""
+    """Names something that a role has. `key` is the name of a status or a permission, or the id of a role or a database."""
 
     kind: RightKind
     key: str | int
@@ -68,23 +68,23 @@ class Accounts:
 
     @cached_property
     def users(self) -> dict[int, Row]:
-        """The users by their ids as roles."""
+        """Returns the users by their ids as roles."""
         return {FIRST_USER + user["id"]: user for user in self.all(USERS)}
 
     @cached_property
     def names(self) -> dict[int, str]:
-        """The names of all users and groups, by their ids as roles."""
+        """Returns the names of all users and groups, by their ids as roles."""
         groups = {FIRST_GROUP + group["id"]: group["name"] for group in self.all(GROUPS)}
         return {id: user["username"] for id, user in self.users.items()} | groups
 
     @cached_property
     def settings(self) -> dict[int, dict[str, str]]:
-        """What ALTER ROLE … SET has given each role."""
+        """Returns the settings that ALTER ROLE … SET has given each role."""
         return defaultdict(dict, {row["role"]: json.loads(row["settings"]) for row in self.all(ROLE_OPTIONS)})
 
     @cached_property
     def direct_rights(self) -> dict[int, set[Right]]:
-        """The rights that each role has itself, and not through another role."""
+        """Returns the rights that each role has itself, and not through another role."""
         rights: dict[int, set[Right]] = defaultdict(set)
         for id, user in self.users.items():
             rights[id] = {right for right in (SUPERUSER, STAFF) if user[f"is_{right.key}"]}
@@ -157,7 +157,7 @@ class Transition:
 
     @cached_property
     def changed_roles(self) -> list[int]:
-        """The ids of the users and groups that are new, deleted, or changed in any way."""
+        """Returns the ids of the users and groups that are new, deleted, or changed in any way."""
         if RIGHTS_TABLES.isdisjoint(self.tables):
             return []
 
