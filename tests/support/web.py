@@ -9,7 +9,8 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import httpx
@@ -135,3 +136,14 @@ class WebServer:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+
+
+@contextmanager
+def serving(web: WebServer) -> Iterator[WebServer]:
+    """Runs the server during the block, and then checks that it has logged no exception."""
+    try:
+        web.start()
+        yield web
+    finally:
+        web.stop()
+    assert "Traceback" not in web.log.read_text()

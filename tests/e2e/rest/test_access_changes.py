@@ -13,12 +13,12 @@ import psycopg
 import pytest
 
 from tests.support.admin import AdminClient
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import LocalCluster
 from tests.support.other_host import Shell, other_host
 from tests.support.rest import PATH, ApiClient, http_client, post
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import eventually
-from tests.support.web import WebServer
+from tests.support.web import WebServer, serving
 from txstore.client import Cluster
 from txstore.client.pool import request_origin
 from txstore.protocol.requests import Origin
@@ -31,12 +31,6 @@ HERE = "127.0.0.1"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, replicas=1, shards=2) as started:
-        yield started
-
-
-@pytest.fixture(scope="module")
 def sql(cluster: LocalCluster) -> Iterator[SqlServer]:
     with SqlServer(cluster) as started:
         yield started
@@ -44,12 +38,8 @@ def sql(cluster: LocalCluster) -> Iterator[SqlServer]:
 
 @pytest.fixture(scope="module")
 def web(sql: SqlServer) -> Iterator[WebServer]:
-    try:
-        sql.web.start()
-        yield sql.web
-    finally:
-        sql.web.stop()
-    assert "Traceback" not in sql.web.log.read_text()
+    with serving(sql.web) as started:
+        yield started
 
 
 @pytest.fixture(scope="module")

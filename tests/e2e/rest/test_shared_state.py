@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from unittest import mock
 
 import httpx
@@ -17,28 +16,12 @@ from tests.support.other_host import Shell, other_host
 from tests.support.rest import ApiClient, check_problem, post
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
-from tests.support.web import WebServer
+from tests.support.web import WebServer, serving
 from txstore.server.config.data_dir import DataDir
 from txstore.server.state import remote
 
 TOKENS = "/api/v1/tokens"
 PASSWORD = "a-long-password"
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, replicas=1, shards=2) as started:
-        yield started
-
-
-@contextmanager
-def serving(web: WebServer) -> Iterator[WebServer]:
-    try:
-        web.start()
-        yield web
-    finally:
-        web.stop()
-    assert "Traceback" not in web.log.read_text()
 
 
 @pytest.fixture(scope="module")
