@@ -33,7 +33,7 @@ class RightKind(StrEnum):
 
 
 class Right(NamedTuple):
-    """Names something that a role has. `key` is the name of a status or a permission, or the id of a role or a database."""
+    """Names what a role has. `key` is the name of a status or a permission, or the id of a role or a database."""
 
     kind: RightKind
     key: str | int
@@ -41,6 +41,7 @@ class Right(NamedTuple):
 
 SUPERUSER = Right(RightKind.STATUS, "superuser")
 STAFF = Right(RightKind.STATUS, "staff")
+_CREATES_DATABASES = Right(RightKind.PERMISSION, CREATE_DATABASE)
 
 _FIRST_ROLE = {"user_id": FIRST_USER, "group_id": FIRST_GROUP}
 # A role with one of these permissions is a member of that built-in role: pg_read_all_data, or postgres.
@@ -110,8 +111,8 @@ class Accounts:
             reached |= pending
             for id in pending:
                 rights |= {Right(RightKind.ROLE, other) for other in self.member_of(id)}
-                if self.has_directly(id, CREATE_DATABASE):  # its members get that by SET ROLE
-                    rights.add(Right(RightKind.PERMISSION, CREATE_DATABASE))
+                if _CREATES_DATABASES in self.direct_rights[id]:  # its members get that by SET ROLE
+                    rights.add(_CREATES_DATABASES)
         return rights
 
     def has_directly(self, role: int, permission: str) -> bool:
