@@ -86,12 +86,6 @@ class Hosts:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    with running_cluster(tmp_path_factory.mktemp("cluster"), nodes=1, replicas=1, shards=2) as started:
-        yield started
-
-
-@pytest.fixture(scope="module")
 def running_hosts(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with ExitStack() as stack:
         receiver = stack.enter_context(webhook_server())
