@@ -14,7 +14,7 @@ from monitoring import shared_log
 from monitoring.admin import ReadOnlyAdmin, time_column
 from monitoring.pages.guarded_admin import GuardedAdmin
 from txstore.protocol.ids import node_name
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 from txstore.server.accounts import token_admin as token_admin
 from txstore.server.accounts.password_forms import TEMPLATE, AnyPasswordForm
 from txstore.server.accounts.refusals import RefusalsMixin, with_refusal_as_message
@@ -43,7 +43,7 @@ class Users(RefusalsMixin, UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  
     def log_change(self, request: HttpRequest, obj: User, message: Any) -> Any:
         """Lets the session of a user stay that has just set its own password here."""
         if obj == request.user and "password1" in request.POST:
-            stamps.remember(request, obj)
+            session_versions.remember(request, obj)
         return super().log_change(request, obj, message)
 
 

@@ -162,7 +162,7 @@ class TokenMaker(models.Model):
 
 
 class EndedSession(models.Model):
-    """Records a log-out (state/sessions.py), or the end of all sessions of a user (accounts/stamps.py)."""
+    """Records a log-out (state/sessions.py), or the end of all sessions of a user (accounts/session_versions.py)."""
 
     id = models.CharField(max_length=32, primary_key=True)
     at = models.DateTimeField()

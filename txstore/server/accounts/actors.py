@@ -19,7 +19,7 @@ from knox.crypto import hash_token
 from monitoring.models import this_host
 from txstore.protocol import audit
 from txstore.protocol.requests import Origin, Statement
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 from txstore.server.accounts.lockout import full_address
 from txstore.server.config.http import API_PREFIX
 from txstore.server.models import Via
@@ -29,7 +29,7 @@ class Actor(NamedTuple):
     """Says who asks for a change, by which way, and from which network address.
 
     `user` is the primary key of the user whose rights count, 0 for nobody, or None for a system user. A user has shown
-    either the token with the digest `token`, or a password at a time when it had the `stamp` (stamps.py).
+    either the token with the digest `token`, or a password at a time when it had the `session_version`.
     """
 
     name: str
@@ -37,7 +37,7 @@ class Actor(NamedTuple):
     address: str = ""
     user: int | None = None
     token: str | None = None
-    stamp: str | None = None
+    session_version: str | None = None
 
     @property
     def origin(self) -> Origin:
@@ -72,7 +72,7 @@ def of_request(request: HttpRequest) -> Actor:
     if user is None or not user.is_authenticated:
         return Actor("", via, address, 0)
     if via == Via.ADMIN:
-        return Actor(user.get_username(), via, address, user.pk, stamp=stamps.of_session(request))
+        return Actor(user.get_username(), via, address, user.pk, session_version=session_versions.of_session(request))
     token = request.META["HTTP_AUTHORIZATION"].partition(" ")[2].strip()
     return Actor(user.get_username(), via, address, user.pk, hash_token(token))
 

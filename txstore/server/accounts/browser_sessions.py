@@ -7,19 +7,19 @@ from django.conf import settings
 from django.contrib.auth import SESSION_KEY
 from django.contrib.auth.models import User
 
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 
 
 class BrowserSession(NamedTuple):
-    """Names the session with Django's session `key`, in which `user_id` has logged in while it had the `stamp`."""
+    """Names a session by Django's `key`, with its user and the `session_version` of its log-in."""
 
     key: str | None
     user_id: int
-    stamp: str
+    session_version: str
 
     def user(self) -> User | None:
         """Returns the session's user, or None if the session has ended or may not use the admin any more."""
         session = import_module(settings.SESSION_ENGINE).SessionStore(self.key)
-        if SESSION_KEY not in session or stamps.stamp_of(self.user_id) != self.stamp:
+        if SESSION_KEY not in session or session_versions.version_of(self.user_id) != self.session_version:
             return None
         return User.objects.filter(pk=self.user_id, is_active=True, is_staff=True).first()

@@ -9,7 +9,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from django.urls import reverse
 from django.views.decorators.debug import sensitive_post_parameters
 
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 from txstore.server.accounts.password_forms import COOKIE, COOKIE_S, TEMPLATE, OwnPasswordForm, browser_cookie
 
 
@@ -27,7 +27,7 @@ class OwnPassword(PasswordChangeView):
 
     def form_valid(self, form: PasswordChangeForm) -> HttpResponse:
         response = super().form_valid(form)
-        stamps.remember(self.request, form.user)  # this session stays
+        session_versions.remember(self.request, form.user)  # this session stays
         return response
 
 

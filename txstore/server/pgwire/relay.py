@@ -40,9 +40,9 @@ class Relay(asyncio.Protocol):
     `is_answered` then becomes True. It becomes False if the link fails before, and another node may be tried.
     """
 
-    def __init__(self, link: NodeLink, channel: FrontendChannel, request: relay.Open, stamp: str) -> None:
+    def __init__(self, link: NodeLink, channel: FrontendChannel, request: relay.Open, session_version: str) -> None:
         self.link = link
-        self.stamp = stamp  # see revocation.py
+        self.session_version = session_version  # see revocation.py
         self.pid = request.pid
         self.account = request.account
         self.database = request.database

@@ -1,9 +1,10 @@
 """Ends the sessions of users whose access was taken away, whatever these sessions are doing.
 
-A session remembers the *stamp* that its user had at the log-in (txstore/server/accounts/stamps.py). Each SQL server
-compares that with its host's copy of the users, which is at most a second old (txstore/server/state/follower.py).
+A session remembers its user's *session version* from the log-in (txstore/server/accounts/session_versions.py).
+Each SQL server compares that with its host's copy of the users, which is at most a second old
+(txstore/server/state/follower.py).
 
-*Invariant*: a session gets another stamp only by setting its user's password while it has the present one.
+*Invariant*: a session gets another version only by setting its user's password while it has the present one.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from django.contrib.auth.models import User
 
 from txstore.errors import StoreError
 from txstore.protocol.roles import Role
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 from txstore.server.pgwire import users
 from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
@@ -29,8 +30,8 @@ NO_RIGHTS = "terminating connection because its user may not read the store any 
 
 log = logging.getLogger("txstore.pgwire")
 
-_THREAD = ThreadPoolExecutor(1, "compares stamps")  # no client can keep it busy
-_stamp_lock = threading.Lock()  # is held from the commit of a session's new password until it has the new stamp
+_THREAD = ThreadPoolExecutor(1, "compares versions")  # no client can keep it busy
+_version_lock = threading.Lock()  # is held from the commit of a session's new password until it has the new version
 
 
 class Revoker:
@@ -41,10 +42,10 @@ class Revoker:
         self._checked_roles: dict[int, Role] = {}
 
     async def run(self) -> None:
-        # Looking up the rights of many users takes a while, and must not delay the stamps.
-        await asyncio.gather(_repeat(self._check_stamps), _repeat(self._check_rights))
+        # Looking up the rights of many users takes a while, and must not delay the versions.
+        await asyncio.gather(_repeat(self._check_versions), _repeat(self._check_rights))
 
-    async def _check_stamps(self) -> None:
+    async def _check_versions(self) -> None:
         sessions = self._links.relays()
         for session in await users.in_thread(_THREAD, lambda: _outdated(sessions)):
             session.terminate(OUTDATED)
@@ -74,10 +75,10 @@ async def _repeat(check: Callable[[], Awaitable[None]]) -> None:
 
 
 def _outdated(sessions: list[Relay]) -> list[Relay]:
-    with _stamp_lock:
+    with _version_lock:
         active = User.objects.filter(is_active=True).only("pk").in_bulk({session.account.id for session in sessions})
-        present = stamps.stamps_of(active)
-        return [session for session in sessions if present.get(session.account.id) != session.stamp]
+        present = session_versions.versions_of(active)
+        return [session for session in sessions if present.get(session.account.id) != session.session_version]
 
 
 def change_as[T](session: Relay, function: Callable[[], T]) -> T:
@@ -90,10 +91,10 @@ def change_as[T](session: Relay, function: Callable[[], T]) -> T:
         result = function()
         return result, password.exclude(password=before).first()
 
-    with _stamp_lock:
+    with _version_lock:
         result, new_password = follower.change(change)
-        # The commit has made the new stamp. It is read first, so that it cannot be that of a still later password.
-        stamp = stamps.stamp_of(user)
+        # The commit has made the new version. It is read first, so that it cannot be that of a still later password.
+        session_version = session_versions.version_of(user)
         if new_password is not None and new_password == password.first():
-            session.stamp = stamp
+            session.session_version = session_version
     return result

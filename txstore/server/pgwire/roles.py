@@ -45,7 +45,9 @@ def run(request: EditRoles, session: Relay) -> list[str]:
         edit(editor)
         return editor.notices
 
-    actor = actors.Actor(request.account.name, Via.SQL, request.address, request.account.id, stamp=session.stamp)
+    actor = actors.Actor(
+        request.account.name, Via.SQL, request.address, request.account.id, session_version=session.session_version
+    )
     with actors.find_actor.set(lambda: actor):
         notices = revocation.change_as(session, apply)
     try:

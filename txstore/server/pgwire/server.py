@@ -167,7 +167,7 @@ class PgwireServer:
         endpoints = relay.Endpoints(channel.address, channel.server_address, channel.server_port, self._start_ms)
         initial_settings = startup.startup_settings(parameters)
         request = relay.Open(pid, account, database, initial_settings, admin_client.cancel_key(pid), endpoints)
-        session = Relay(link, channel, request, login.stamp)
+        session = Relay(link, channel, request, login.session_version)
         try:
             return await session.is_answered
         except asyncio.CancelledError:

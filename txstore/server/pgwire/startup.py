@@ -140,7 +140,8 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
     if proof is not None and login is not None:
         # A client could otherwise begin with an old password, and wait with its proof until it suits it.
         present = await _login_of(users.PROOFS, channel, name, time.monotonic() - FRESH_S)
-        is_same = present is not None and (present.account.id, present.stamp) == (login.account.id, login.stamp)
+        expected = (login.account.id, login.session_version)
+        is_same = present is not None and (present.account.id, present.session_version) == expected
         login = present if is_same else None
     if proof is None or login is None:
         raise FatalError(f'password authentication failed for user "{name}"', "28P01")

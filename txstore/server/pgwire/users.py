@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.relay import Account
 from txstore.protocol.roles import FIRST_USER, role_name
-from txstore.server.accounts import scram, stamps
+from txstore.server.accounts import scram, session_versions
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.models import RoleOptions
 from txstore.server.pgwire.channel import FrontendChannel
@@ -35,11 +35,11 @@ _edit_locks = WeakValueDictionary[int, asyncio.Lock]()  # by user
 
 
 class Login(NamedTuple):
-    """A user's account for a log-in, with the SCRAM verifier of its password, if any, and its stamp (revocation.py)."""
+    """Holds the account for a log-in, with its SCRAM verifier, if any, and its session version (revocation.py)."""
 
     account: Account
     verifier: scram.Verifier | None
-    stamp: str = ""
+    session_version: str = ""
 
 
 class LoginQueue:
@@ -104,9 +104,9 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
         follower.catch_up()
     replica.require_current_users()
     matching = DjangoUser.objects.filter(is_active=True, **condition)
-    # The stamp is read first, so that an old password never comes with the stamp of a new one.
-    stamp_by_user = stamps.stamps_of(list(matching.values_list("pk", flat=True)))
-    user = matching.filter(pk__in=stamp_by_user).select_related("sqlpassword").first()
+    # The version is read first, so that an old password never comes with the version of a new one.
+    version_by_user = session_versions.versions_of(list(matching.values_list("pk", flat=True)))
+    user = matching.filter(pk__in=version_by_user).select_related("sqlpassword").first()
     if user is None:
         follower.require_filled()
         return None
@@ -136,7 +136,7 @@ def look_up(known: Account | None = None, **condition: object) -> Login | None:
         user.is_superuser,
         is_unconfirmed,
     )
-    return Login(account, scram.verifier_of(user), stamp_by_user[user.pk])
+    return Login(account, scram.verifier_of(user), version_by_user[user.pk])
 
 
 async def recheck(account: Account) -> Account:

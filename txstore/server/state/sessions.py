@@ -13,7 +13,7 @@ from django.contrib.sessions.backends import signed_cookies
 from django.utils import timezone
 
 from txstore.errors import StoreError
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 from txstore.server.models import EndedSession
 from txstore.server.state import follower
 
@@ -50,6 +50,6 @@ class SessionStore(signed_cookies.SessionStore):
     def _end(self) -> None:
         """Records this session as ended, and deletes the records whose cookies have expired anyway."""
         now = timezone.now()
-        log_outs = EndedSession.objects.exclude(pk__startswith=stamps.PREFIX)
+        log_outs = EndedSession.objects.exclude(pk__startswith=session_versions.PREFIX)
         log_outs.filter(at__lt=now - timedelta(seconds=self.get_session_cookie_age())).delete()
         EndedSession.objects.get_or_create(pk=self[ID], defaults={"at": now})

@@ -27,7 +27,7 @@ from django.utils.functional import SimpleLazyObject
 from txstore.client.pool import request_origin
 from txstore.errors import StoreError
 from txstore.protocol.requests import Origin
-from txstore.server.accounts import actors, stamps
+from txstore.server.accounts import actors, session_versions
 from txstore.server.accounts.browser_sessions import BrowserSession
 from txstore.server.accounts.lockout import full_address
 from txstore.server.accounts.refusals import drop_messages
@@ -142,12 +142,13 @@ class Authentication(BrowserOnlyMixin, AuthenticationMiddleware):
         request.user = SimpleLazyObject(partial(self._user_of, request))  # type: ignore[assignment]
 
     def _user_of(self, request: HttpRequest) -> object:
-        """Returns the session's user. It first ends a session whose stamp is outdated."""
-        if (pk := request.session.get(SESSION_KEY)) and stamps.of_session(request) != stamps.stamp_of(int(pk)):
+        """Returns the session's user. It first ends a session whose version is outdated."""
+        version = session_versions.of_session(request)
+        if (pk := request.session.get(SESSION_KEY)) and version != session_versions.version_of(int(pk)):
             request.session.flush()
         user = get_user(request)
         if isinstance(user, User) and user.is_staff and not request.path_info.startswith(ACCOUNT_PAGES):
-            session = BrowserSession(request.session.session_key, user.pk, stamps.of_session(request))
+            session = BrowserSession(request.session.session_key, user.pk, version)
             request.META[BROWSER_SESSION_KEY] = session
         return user
 

@@ -6,7 +6,7 @@ when the maker's user is no longer an active superuser.
 
 from knox.models import AuthToken
 
-from txstore.server.accounts import actors, stamps, tokens
+from txstore.server.accounts import actors, session_versions, tokens
 from txstore.server.models import TokenMaker
 from txstore.server.state.access.accounts import TOKENS, USERS, Transition, is_active_superuser
 
@@ -20,7 +20,7 @@ def apply(transition: Transition, actor: actors.Actor) -> None:
             continue
         has_new_password = old["password"] != new["password"]
         if has_new_password or old["is_active"] != new["is_active"]:
-            stamps.renew(new["id"])
+            session_versions.renew(new["id"])
         if has_new_password and not actors.keeps_tokens.get():
             revoked |= {token["digest"] for token in transition.before.all(TOKENS) if token["user_id"] == new["id"]}
         if is_active_superuser(old) and not is_active_superuser(new):

@@ -14,7 +14,7 @@ from knox.crypto import hash_token
 from txstore.errors import Forbidden
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_USER
 from txstore.server import store
-from txstore.server.accounts import stamps
+from txstore.server.accounts import session_versions
 from txstore.server.accounts.actors import Actor
 from txstore.server.state import remote
 from txstore.server.state.access.accounts import (
@@ -39,7 +39,7 @@ def check(transition: Transition, actor: Actor) -> None:
         return
     user = transition.before.row(USERS, actor.user)
     is_revoked = actor.token is not None and not _is_valid(actor.token, transition.before)
-    is_outdated = actor.stamp is not None and actor.stamp != stamps.stamp_of(actor.user)
+    is_outdated = actor.session_version is not None and actor.session_version != session_versions.version_of(actor.user)
     if user is None or not user["is_active"] or is_revoked or is_outdated:
         raise _refusal("Your log-in or token is not valid any more")
     if not user["is_superuser"] and (transition.changed_roles or transition.changed(DATABASES)):
