@@ -19,6 +19,7 @@ from txstore.server.accounts import token_admin as token_admin
 from txstore.server.accounts.password_forms import TEMPLATE, AnyPasswordForm
 from txstore.server.accounts.refusals import RefusalsMixin, with_refusal_as_message
 from txstore.server.models import Operation
+from txstore.server.roles.own_rights import OwnRightsMixin
 
 # The colour of each outcome's label.
 OUTCOMES = {"happened": "success", "asked": "info", "unknown": "warning", "did_not_happen": "danger"}
@@ -29,7 +30,7 @@ admin.site.unregister(Group)
 
 
 @admin.register(User)
-class Users(RefusalsMixin, UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  # generic only in the stubs
+class Users(RefusalsMixin, OwnRightsMixin, UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  # generic only in the stubs
     """Edits the users, with the theme's forms."""
 
     form = UserChangeForm
@@ -37,8 +38,19 @@ class Users(RefusalsMixin, UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  
     change_password_form = AnyPasswordForm
     change_user_password_template = TEMPLATE
 
+    def get_fieldsets(self, request: HttpRequest, obj: User | None = None) -> Any:
+        """Leaves the password out of a read-only page, on which the theme would show its whole hash."""
+        fieldsets = super().get_fieldsets(request, obj)
+        if obj is None or self.has_change_permission(request, obj):
+            return fieldsets
+        return [
+            (title, {**options, "fields": [field for field in options["fields"] if field != "password"]})
+            for title, options in fieldsets
+        ]
+
     def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:
-        return with_refusal_as_message(request, partial(super().user_change_password, request, id, form_url))
+        view = partial(super().user_change_password, request, id, form_url)
+        return self.redirect_if_refused(request, id) or with_refusal_as_message(request, view)
 
     def log_change(self, request: HttpRequest, obj: User, message: Any) -> Any:
         """Lets the session of a user stay that has just set its own password here."""
@@ -48,7 +60,7 @@ class Users(RefusalsMixin, UserAdmin, GuardedAdmin):  # type: ignore[type-arg]  
 
 
 @admin.register(Group)
-class Groups(RefusalsMixin, GroupAdmin, GuardedAdmin):
+class Groups(RefusalsMixin, OwnRightsMixin, GroupAdmin, GuardedAdmin):
     """Edits the groups of users, and their permissions."""
 
 

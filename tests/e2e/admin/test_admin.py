@@ -120,6 +120,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
         "leave": "/admin/cluster/nodes/2/leave/",
         "history": "/admin/history/",
         "users": "/admin/auth/user/",
+        "user": "/admin/auth/user/1/change/",
         "docs": "/docs/",
         "docs-errors": "/docs/errors",
         "docs-configuration": "/docs/reference/configuration",
@@ -132,6 +133,8 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
             window.page.click("text=Protocol steps")
             assert set(window.page.locator(".tx-steps li > span:last-child").evaluate_all(LEFT_OFFSETS)) == {0}
         window.check_layout(name, widths=[width])
+    window.open(pages["user"])
+    window.check_layout("user", widths=[1300])
     assert (window.errors, window.external_urls) == ([], [])
     window.context.close()
 

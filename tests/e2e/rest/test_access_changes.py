@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import html
+import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -289,6 +290,38 @@ def test_nobody_gives_or_takes_over_a_right_that_they_lack(shell, web, superuser
         ("helpdesk", "admin", HERE, "change user gus", "gets role readers"),
         ("helpdesk", "admin", HERE, "change user gus", "new password"),
     ]
+
+
+def test_the_forms_say_beforehand_what_a_help_desk_may_do(shell, web, admin):
+    new_user(shell, "desk", ["readers"], ["change_user", "delete_user", "change_group"])
+    plain = new_user(shell, "pat")
+    boss = new_user(shell, "chef", ["writers"])
+    password_hash = shell("user.password")
+    desk = browser_of(web, "desk")
+    offers = (">readers</option>", "Can change user</option>", ">writers</option>", "Can add user</option>")
+    assert all(offer in admin.get(f"{USERS}/{plain}/change/") for offer in offers)
+    page = desk.get(f"{USERS}/{plain}/change/")
+    assert [offer in page for offer in offers] == [True, True, False, False]
+    assert re.search(r'name="is_superuser"[^>]* disabled', page)
+    writers = pk_of(shell, "Group", name="writers")
+    paths = [f"{USERS}/{boss}/{action}/" for action in ("change", "password", "delete")]
+    for path in (*paths, f"/admin/auth/group/{writers}/change/"):
+        page = desk.get(path)
+        assert "has the permission txstore.write, which you lack" in page
+        assert ('name="_save"' in page, password_hash in html.unescape(page)) == (False, False)
+
+
+def test_the_permission_to_view_shows_no_password(shell, web):
+    pk = new_user(shell, "viewer", permissions=["view_user", "view_database"])
+    shell("database = Database(name='viewed', host='127.0.0.1', port=1, database='d', user='u')")
+    shell("database.set_password('a-secret'); database.save()")
+    viewer = browser_of(web, "viewer")
+    pages = viewer.get(f"{USERS}/{pk}/change/") + viewer.get(
+        f"/admin/databases/database/{shell('database.pk')}/change/"
+    )
+    secrets = ["a-secret", shell("user.password"), shell("database.password_encrypted")]
+    shell("follower.catch_up(); database.delete(); None")
+    assert [secret for secret in secrets if secret in html.unescape(pages)] == []
 
 
 @pytest.mark.parametrize("option", ["SUPERUSER", "CREATEDB"])

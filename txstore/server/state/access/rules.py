@@ -92,9 +92,16 @@ def _require_rights(transition: Transition, actor: int) -> None:
         raise _refusal(f"{min(reserved)} is a built-in role, whose name only a superuser may give away")
     for accounts, problem in ((before, "has"), (transition.after, "would have")):
         for id in filter(accounts.names.__contains__, transition.changed_roles):
-            if lacking := _first_lacking(accounts.rights(id) - own, own):
-                right = accounts.describe(lacking)
+            if right := lacking_right(accounts, id, own):
                 raise _refusal(f"The {accounts.title(id)} {problem} the {right}, which you lack: ask a superuser")
+
+
+def lacking_right(accounts: Accounts, role: int, own: set[Right]) -> str:
+    """Describes a right of `role` that exceeds the `own` ones, or returns "". Raises StoreError."""
+    right = _first_lacking(accounts.rights(role) - own, own)
+    if right is None:
+        return ""
+    return accounts.describe(right) + (" and its privileges in SQL" if right.kind == RightKind.ROLE else "")
 
 
 def _first_lacking(rights: set[Right], own: set[Right]) -> Right | None:
