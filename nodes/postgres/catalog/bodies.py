@@ -186,7 +186,8 @@ def _passing_on_stops(body: str) -> str:
     tokens = tokenize(body) if "exception" in body.lower() else []
     words = [";", *[token.text for token in tokens], ";"]
     edits = []
-    enclosing = []  # the first words of the open blocks and CASEs, or "exception" where a block has got to its handlers
+    # These are the first words of the open blocks and CASEs, or "exception" where a block has got to its handlers.
+    enclosing: list[str] = []
     for at, (before, word, after) in enumerate(zip(words, words[1:], words[2:], strict=False), 1):
         if before in (".", "as"):  # a column may have any name there
             continue

@@ -471,7 +471,11 @@ class _Run(Evaluation):
             if catches:
                 gates.pop(parent.name, None)
         names = names & self._ids.keys()
-        closing = {self._ids[name]: gates.get(name) for name in names - discovery.open_tables(plan)}
+        closed = names - discovery.open_tables(plan)
+        closing = {self._ids[name]: gates.get(name) for name in closed}
+        guard.partly_read = {
+            self._ids[stored.table.name]: stored for stored in plan.tables if stored.table.name in closed
+        }
         open_writes = {self._ids[name]: discovery.open_writes.get(name, set()) for name in names}
         if names:
             guard.closed_ids = self._aside(guard.close(closing, open_writes))[0][0].split()

@@ -14,8 +14,9 @@ these keys. PostgreSQL leaves the gate out of a plan only if it can prove that t
 
 A constraint can withhold a secret too, by its error. So the run also stops at the first INSERT, UPDATE or DELETE of
 each of these tables. The next run checks the foreign keys itself, and has the whole table if a key may be a duplicate.
+If only a later write of that kind may have a duplicate, PostgreSQL goes on, but nothing after it is read or locked.
 
-*Invariant*: a guarded run with withheld rows neither scans nor writes these tables unless it has the rows for that.
+*Invariant*: a guarded run with withheld rows scans none of these tables unless it has the rows for that.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class Guard:
         self.has_withheld_rows = any(_lacks_privilege(database, table, ["SELECT"]) for table in with_rows)
         self.closed_ids: list[str] = []
         self._stopping_events: dict[str, frozenset[str]] = {}  # by the id of the table
+        self.partly_read: dict[str, IndexedTable] = {}  # by id, the tables of the plan that are closed or have a gate
 
     @cached_property
     def tables(self) -> set[str]:
@@ -101,8 +103,12 @@ class Guard:
 
     def stopped_writes(self, statement: Node) -> list[tuple[str, Node]]:
         """Returns the MODIFYTABLE nodes of a plan that stop the run, each with the id of its table."""
-        stopping = self._stopping_events
-        return [(id, write) for id, write in writes_in(statement) if id in stopping and events_of(write) & stopping[id]]
+        return [(id, write) for id, write in writes_in(statement) if self._stops_write(id, write)]
+
+    def _stops_write(self, id: str, write: Node) -> bool:
+        if id in self._stopping_events and events_of(write) & self._stopping_events[id]:
+            return True
+        return id in self.partly_read and may_be_duplicate(self._database, self.partly_read[id], write)
 
 
 def _is_own(database: EmbeddedDatabase, entry: TableDef) -> bool:

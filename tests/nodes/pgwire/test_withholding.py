@@ -32,6 +32,7 @@ SCHEMA = r"""
     CREATE TABLE marks (id int PRIMARY KEY); INSERT INTO marks SELECT generate_series(0, 255);
     CREATE TABLE notices (pin int PRIMARY KEY); INSERT INTO notices VALUES (42); GRANT SELECT ON notices TO PUBLIC;
     CREATE TABLE shown (pin int PRIMARY KEY, times int); INSERT INTO shown VALUES (42, 1);
+    CREATE SEQUENCE new_pins START 5000;
     CREATE TABLE permits (pin int PRIMARY KEY); INSERT INTO permits VALUES (43), (99);
     CREATE TABLE accesses (id serial PRIMARY KEY, pin int REFERENCES permits);
     CREATE TABLE holds (pin int PRIMARY KEY); INSERT INTO holds VALUES (42), (43);
@@ -86,6 +87,8 @@ CONDITIONS = {
     "an upsert": """INSERT INTO shown VALUES (p, 1) ON CONFLICT (pin) DO UPDATE SET times = 2 RETURNING times INTO n;
         IF n > 1 THEN RETURN 0; END IF""",
     "an insert after an update": "UPDATE shown SET times = 1 WHERE pin = 0; INSERT INTO shown VALUES (p, 1)",
+    "a duplicate after a new key": """INSERT INTO shown VALUES (nextval('new_pins'), 1);
+        INSERT INTO shown VALUES (p, 1)""",
     "a missing parent": "INSERT INTO accesses (pin) VALUES (p)",
     "a remaining child": "DELETE FROM holds WHERE pin = p",
     "a handler for all errors": """BEGIN SELECT id INTO STRICT n FROM embargoes WHERE id = p - 40; RETURN 0;
