@@ -13,6 +13,7 @@ from nodes.core.txn.messages import Finish, Outcome
 from nodes.core.txn.participant.state import ShardState
 from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.ddl import online
+from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.postgres import worker
 from nodes.postgres.client import connection
 from nodes.sql import keys
@@ -189,6 +190,26 @@ def test_the_shards_refuse_a_plan_whose_function_has_a_new_overload(simulation: 
         assert run(simulation, sql, TENANT) == [[1]]
         assert run(simulation, f"CREATE FUNCTION tenant.{function} RETURNS int RETURN 7") == []
         assert run_outdated(simulation, sql, TENANT) == [[7]]
+
+
+def test_a_shard_checks_a_plan_without_tables_only_if_an_overload_is_possible(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert run(simulation, "CREATE SCHEMA tenant") == []
+    overloads = {
+        "length('a'::varchar)": "length(varchar)",
+        "sqrt(1)": "sqrt(int)",
+        "abs('1')": "abs(text)",
+        "cardinality(ARRAY[1])": "cardinality(int[])",
+        "num_nulls(NULL::int)": "num_nulls(int)",
+    }
+    for call, function in overloads.items():
+        assert run(simulation, f"SELECT {call}", TENANT) == [[1]]
+        assert run(simulation, f"CREATE FUNCTION tenant.{function} RETURNS int RETURN 7") == []
+        assert run_outdated(simulation, f"SELECT {call}", TENANT) == [[7]], call
+    monkeypatch.delattr(ShardReads, "_with_plan_check")
+    for columns in ("1", "version(), random()", "repeat('a', 2), pg_catalog.cbrt(8), 1::text", "count(*), max(1)"):
+        assert isinstance(run(simulation, f"SELECT {columns}", TENANT), list), columns
 
 
 def test_a_read_of_the_past_waits_for_a_prepared_name(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:

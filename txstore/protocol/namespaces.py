@@ -29,6 +29,7 @@ BUILT_IN = {DEFAULT_DATABASE: "", **{name: f"@{name}#0/" for name in ("postgres"
 
 # An entry that a schema change is still building (a staged one) has two more parts in front of its namespace.
 _PREFIX = re.compile(r"(?:#[^/]*/[^/]*/)?(@(?:\w*#[\d.]+)?/)", re.ASCII)
+_OVERLOAD_MARKER = re.compile(r"@\w*#\d+\.0\.\d+/", re.ASCII)
 
 
 def new_namespace(database: str, id: int) -> str:
@@ -54,6 +55,10 @@ def marker_name(namespace: str, renames: int) -> str:
 def overload_marker_name(namespace: str, number: int) -> str:
     """Returns the name of a database's marker for overloaded built-in functions. Their `number` counts from 0."""
     return f"{namespace[:-1] or '@#0'}.0.{number}/"
+
+
+def is_overload_marker(name: str) -> bool:
+    return _OVERLOAD_MARKER.fullmatch(name) is not None
 
 
 def namespace_of(name: str) -> str:

@@ -33,6 +33,7 @@ from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, LockMode, 
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.undo import CountQuery
 from txstore.errors import SnapshotTooOld, TooLarge
+from txstore.protocol.namespaces import is_overload_marker
 
 CHECKED_BYTES = 32 << 10  # one round checks constraints for about this many bytes of keys
 ONE_ROUND_BYTES = 1 << 10  # the event loop can compare this many bytes of keys with the rows that were found
@@ -208,8 +209,11 @@ class ShardReads:
         self.log = None if self.log is None else []
 
     async def validate_plan(self) -> None:
-        """Makes sure that a shard has checked the plan, with a round of its own if necessary. Raises StalePlan."""
-        if self._unvalidated:
+        """Makes sure that a shard has checked the plan, with a round of its own if necessary. Raises StalePlan.
+
+        A plan without entries needs that only if an overload could take over one of its calls.
+        """
+        if self._unvalidated or (not self._entries and any(map(is_overload_marker, self.absent))):
             await self._with_plan_check({}, self.statements.any_shard())
 
     async def run(self, parts: FragmentsByShard, at_snapshot: bool = False) -> dict[str, list[ShardRows]]:

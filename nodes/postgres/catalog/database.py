@@ -774,6 +774,12 @@ class EmbeddedDatabase:
         """Returns the name of the function with this id."""
         return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
 
+    def is_polymorphic(self, id: str) -> bool:
+        """Returns whether the function with this id takes other types than it declares, as through VARIADIC."""
+        pseudo_types = "ARRAY(SELECT t.oid FROM pg_type AS t WHERE typtype = 'p')"
+        query = f"SELECT provariadic <> 0 OR proargtypes::oid[] && {pseudo_types} FROM pg_proc WHERE oid = "
+        return self._name(query, id) == "t"
+
     @cached_property
     def missing_functions(self) -> dict[str, str]:
         """Maps the ids of the built-in functions that the store does not have to their names."""

@@ -38,6 +38,7 @@ from nodes.postgres.catalog.rewriting import (
 from nodes.postgres.client.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
+from nodes.postgres.planning.calls import calls_in, may_be_overloaded
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
@@ -97,7 +98,6 @@ _SAVED_ROWS_KINDS = {
     CLEAR_ROWS: (PlanKind.CLEAR_ROWS, [INT]),
 }
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
-_CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
 _CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
 # DO and CALL keep their texts in a form that tree.py cannot parse. `describe` cuts that part out with this pattern.
 _RAW_NODES = re.compile(
@@ -207,7 +207,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
-    _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
+    _add_name_dependencies(database, plan, text.identifiers_in(stmt.sql), query, stmt.sql)
     return plan
 
 
@@ -257,7 +257,7 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
     for key in foreign_keys:
         child, parent = map(names.index, key.depends_on[:2])
         gathered.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
-    _add_name_dependencies(entries, plan, set(), {"": kind})
+    _add_name_dependencies(database, plan, set(), {"": kind})
     return plan
 
 
@@ -270,7 +270,7 @@ def _plan_set_sequences(database: EmbeddedDatabase, sql: str) -> Plan:
     plan.entries = [(entry.name, entry.id, entry.version) for entry in sequences]
     plan.gathered = GatherPlan(plan.text, plan.parameters, [], context=database.context)
     plan.gathered.tables = [IndexedTable(without_ddl(entry)) for entry in sequences]
-    _add_name_dependencies(entries, plan, set(), {"": plan.kind})
+    _add_name_dependencies(database, plan, set(), {"": plan.kind})
     return plan
 
 
@@ -292,15 +292,20 @@ def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Nod
     permission_checks.refuse_explaining_barriers(database, relation_ids)
 
 
-def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str], query: Node) -> None:
+def _add_name_dependencies(
+    database: EmbeddedDatabase, plan: Plan, identifiers: set[str], query: Node, sql: str = ""
+) -> None:
     """Records what could change the meaning of the statement's names: a new entry that would hide another, or a
     new overload of a function that it calls.
     """
+    entries = database.entries
     plan.absent = entries.absent_names(identifiers)
-    if any(node[""] in _CALLS and node["location"] != "-1" for node in tree.walk(query)):
-        plan.absent += (entries.next_overload_marker,)
     if identifiers & {"current_schema", "current_schemas"}:
         plan.catalog = entries.version
+    # Without entries, the marker takes a round of its own (`ShardReads.validate_plan`), so only a real risk gets it.
+    calls = calls_in(query)
+    if calls and (plan.entries or (plan.catalog < 0 and may_be_overloaded(database, calls, sql))):
+        plan.absent += (entries.next_overload_marker,)
 
 
 def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
@@ -355,7 +360,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     plan.gathered = gathered
     plan.catalog = database.entries.version
     plan.outline = outline(plan)
-    _add_name_dependencies(database.entries, plan, set(), query)
+    _add_name_dependencies(database, plan, set(), query)
     return plan
 
 
