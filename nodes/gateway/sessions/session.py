@@ -433,6 +433,7 @@ class SqlSession:
             self.transactions.roll_back()
         elif not is_committed:
             try:
+                self._refuse_unfetched_effects()
                 await self.runner.fire_triggers()
                 is_committed = await self.notifications.commit()
             except StoreError as error:
@@ -450,6 +451,21 @@ class SqlSession:
         if failure is not None:
             raise failure
         return is_committed
+
+    def _refuse_unfetched_effects(self) -> None:
+        """Rolls back and raises NotSupported if a query has had effects for rows that the client has not fetched.
+
+        PostgreSQL would not have computed these rows, except for an open cursor WITH HOLD.
+        """
+        block = self.transactions.block
+        if block is None or not block.unfetched_portals or block.is_failed:
+            return
+        if block.unfetched_portals - {portal.created_at for _, portal in self.portals.items() if portal.is_holdable}:
+            self.transactions.roll_back()
+            raise NotSupported(
+                "leaving rows of a cursor unfetched if its query has effects, such as writes or nextval: fetch all"
+                " rows, or use LIMIT. The transaction is rolled back"
+            )
 
     async def roll_back_to(self, name: str) -> None:
         """Rolls back to the savepoint `name`, and closes the portals that were made after it."""
@@ -494,6 +510,11 @@ class SqlSession:
             return
         rows.on_page = partial(self._update_portal_size, name)
         portal.write_count = self.transactions.write_count
+        if rows.effects and rows.tag == "SELECT" and not rows.is_exhausted:
+            unfetched = self.transactions.current_block().unfetched_portals
+            unfetched.add(portal.created_at)
+            rows.on_end = partial(unfetched.discard, portal.created_at)
+        rows.effects = ()  # `size` does not count them
         # A suspended FETCH must take its rows before its cursor moves on, and a SCROLL cursor must know all its pages.
         if rows.tag == "FETCH" or rows.can_scroll:
             try:

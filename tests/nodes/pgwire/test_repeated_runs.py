@@ -98,6 +98,41 @@ def test_code_sees_the_names_ids_and_times_of_its_transaction(server, database):
     assert not differences(server, database, script)
 
 
+def test_a_cursor_commits_no_effects_of_rows_that_were_not_fetched(server, database):
+    noting = "FOR SELECT noted(n) FROM generate_series(1, 3) AS n"
+    numbering = "FOR SELECT nextval('serials') > 0 FROM generate_series(1, 3)"
+    script = f"""
+        CREATE TABLE notes (n int); CREATE TABLE due AS SELECT 1 AS n; CREATE SEQUENCE serials
+        {function("noted(n int) RETURNS int", "BEGIN INSERT INTO notes VALUES (n); RETURN n; END")}
+        {function("doubled(n int) RETURNS int", "BEGIN RETURN 2 * n; END")}
+        BEGIN; DECLARE c CURSOR {noting}; FETCH 2 c; FETCH c; CLOSE c; COMMIT
+        BEGIN; DECLARE c SCROLL CURSOR {noting}; MOVE LAST c; COMMIT
+        BEGIN; DECLARE c CURSOR WITH HOLD {noting}; FETCH c; COMMIT; CLOSE c
+        DECLARE c CURSOR WITH HOLD {noting}
+        FETCH c; CLOSE c
+        BEGIN; SAVEPOINT s; DECLARE c CURSOR {noting}; FETCH c; ROLLBACK TO s; COMMIT
+        BEGIN; DECLARE c CURSOR FOR SELECT doubled(n) FROM generate_series(1, 3) AS n; FETCH c; COMMIT
+        BEGIN; DECLARE c CURSOR {noting}; FETCH c; COMMIT -- refused
+        BEGIN; DECLARE c CURSOR WITH HOLD {noting}; CLOSE c; COMMIT -- refused
+        BEGIN; DECLARE c CURSOR {numbering}; FETCH c; COMMIT -- refused
+        BEGIN; DECLARE c CURSOR FOR SELECT noted(n) FROM due FOR UPDATE; DELETE FROM due; FETCH c; END -- refused
+        TABLE notes ORDER BY 1
+        BEGIN; SELECT 1
+        DECLARE c CURSOR FOR SELECT pg_advisory_lock(n) FROM generate_series(71, 73) AS n -- refused
+        ROLLBACK
+        B SELECT pg_try_advisory_lock(72)
+    """
+    assert not differences(server, database, script)
+
+
+def test_a_row_limit_commits_no_effects_of_the_later_rows(server, connection):
+    connection.execute("CREATE SEQUENCE limited")
+    draw = [parse("SELECT nextval('limited') FROM generate_series(1, 2)"), bind(), execute("", 1)]
+    with RawClient(server) as raw:
+        assert "E 0A000" in raw.send(*draw, SYNC)
+        assert "E 0A000" not in raw.send(*draw, execute("", 1), SYNC)
+
+
 def test_all_runs_get_the_same_random_values(server, connection):
     """The first run finds no row. Had the next one other values, it would look for another row."""
     connection.execute(

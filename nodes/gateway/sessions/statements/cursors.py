@@ -7,7 +7,8 @@ A cursor with FOR UPDATE must skip the rows that its own transaction changes bef
 simple enough, it gets a hidden last column with a *digest*, the MD5 of the table's whole row. After a write, the
 digests alone are read again, and a row whose digest is gone has changed (`check_not_stale`).
 
-*Invariant*: a query that may have effects, such as a function that writes, runs only once.
+*Invariant*: a query that may have effects, such as a function that writes, runs only once. It has them for all rows,
+so its transaction commits only if all were fetched (`SqlSession.retain_portal`).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported
 from txstore.protocol.classifier import CommandKind, outer_tokens
+from txstore.protocol.effects import EffectKind
 from txstore.protocol.lexer import tokenize
 
 ALL = 2**62  # the number of steps of FETCH ALL
@@ -123,6 +125,8 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
     statement = PreparedStatement(query, [], source=tokens.command.sql)
     cursor = Portal(statement, portal.params, is_holdable=is_holdable, is_autocommit=portal.is_autocommit)
     cursor.rows = await session.execute(cursor)
+    if session.transactions.current_block().is_explicit:
+        await _refuse_session_locks(session, cursor.rows)
     cursor.rows.can_scroll = can_scroll
     if digested is not None:
         cursor.rows.hide_digests()
@@ -130,6 +134,21 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
         cursor.digest_query = digested.only_digests.with_casts(casts)
     await session.retain_portal(name, cursor)
     return ResultSet("DECLARE CURSOR")
+
+
+async def _refuse_session_locks(session: SqlSession, rows: ResultSet) -> None:
+    """Releases the locks and raises NotSupported if a query has taken advisory locks of the session for several rows.
+
+    No rollback would release those of the rows that are never fetched.
+    """
+    counts = Counter([effect for effect in rows.effects if effect.kind == EffectKind.LOCK])
+    counts.subtract([each._replace(kind=EffectKind.LOCK) for each in rows.effects if each.kind == EffectKind.UNLOCK])
+    taken = list(counts.elements())
+    if len(taken) > 1 and (rows.total > 1 or rows.cursor):
+        for effect in taken:
+            session.transactions.locks.count(effect._replace(kind=EffectKind.UNLOCK))
+        await session.transactions.locks.release_unused()
+        raise NotSupported("a cursor that takes advisory locks of the session for several rows: use a plain SELECT")
 
 
 async def _with_digests(session: SqlSession, query: SqlCommand) -> DigestQueries | None:

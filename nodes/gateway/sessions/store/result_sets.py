@@ -16,6 +16,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.messages import Row
 from txstore.errors import BadRequest, ResultsLost, TooLarge
 from txstore.protocol.classifier import CommandKind
+from txstore.protocol.effects import Effect
 from txstore.protocol.requests import Column, Reply, Result
 
 NextPage = Callable[[bytes], Awaitable[Result]]  # returns the page at a cursor
@@ -59,6 +60,8 @@ class ResultSet:
         self._fetched = 0  # the number of rows that were delivered, or the position that `seek` has set
         self._is_after_last = False
         self.on_page: Callable[[], None] = _do_nothing
+        self.effects: Sequence[Effect] = () if result is None else result.effects  # what its statement has done
+        self.on_end: Callable[[], object] | None = None  # runs once the client has had every row
         self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
         self.keep_alive: Callable[[], Awaitable[object]] | None = None  # see `_keep_later_pages`
         self._set_rows([] if result is None else result.rows)
@@ -113,7 +116,10 @@ class ResultSet:
     def _for_client(self, rows: list[Row]) -> list[Row]:
         if not self.has_digests:
             return rows
-        return [row[:-1] for row in rows if self._unchanged is None or hash(row[-1]) in self._unchanged]
+        delivered = [row[:-1] for row in rows if self._unchanged is None or hash(row[-1]) in self._unchanged]
+        if len(delivered) < len(rows):
+            self.on_end = None
+        return delivered
 
     def _set_rows(self, rows: list[Row]) -> None:
         self._rows = rows
@@ -150,8 +156,11 @@ class ResultSet:
 
     def release(self) -> None:
         """Frees the rows, if the client cannot ask for them any more."""
-        if self.is_exhausted and not self.can_scroll:
-            self._set_rows([])
+        if self.is_exhausted:
+            if self.on_end is not None:
+                self.on_end()
+            if not self.can_scroll:
+                self._set_rows([])
 
     def part(self, count: int) -> ResultSet:
         """Returns the next `count` rows as the result of FETCH. This result moves on only as those are read."""
@@ -183,6 +192,7 @@ class ResultSet:
         """Moves a SCROLL cursor to a position from 0 to `total` + 1."""
         self._at = self._fetched = min(position, self.total)
         self._is_after_last = position > self.total
+        self.release()
 
     def at_indexes(self, indexes: range) -> ResultSet:
         """Returns the rows with these indexes as the result of FETCH."""

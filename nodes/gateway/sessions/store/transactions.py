@@ -121,6 +121,8 @@ class TransactionBlock(ReadScope):
         self.abort_reason: StoreError | None = None  # why the store has ended the transaction
         self.savepoints: list[Savepoint] = []
         self.notify_actions: list[NotifyAction] = []
+        # This has the `created_at` of each portal whose query has had effects, until all its rows are fetched.
+        self.unfetched_portals: set[int] = set()
 
 
 class Transactions:
@@ -540,6 +542,7 @@ class Transactions:
             await self._call(block.txn, TxnOp.ROLLBACK_TO, [], str(savepoint.number))
             self.write_count += 1
         del block.notify_actions[savepoint.notify_actions :]
+        block.unfetched_portals -= {at for at in block.unfetched_portals if at > savepoint.created_at}
         block.is_failed = False
         return savepoint.created_at
 
