@@ -15,7 +15,6 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
-from nodes.sql.databases import all_databases, database_def
 from nodes.sql.schema import EntryKind, quote
 from txstore.errors import StoreError
 from txstore.protocol import library_sql, restoring, temporary
@@ -46,7 +45,7 @@ class TemporarySweeper:
 
     async def _sweep(self) -> None:
         entries = self._gateway.catalog.objects
-        databases = {database_def(database).namespace: database.short_name for database in all_databases(entries)}
+        databases = self._gateway.catalog.database_names()
         for entry in entries:
             namespace = namespace_of(entry.name)
             if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name) and namespace in databases:

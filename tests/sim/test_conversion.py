@@ -31,7 +31,6 @@ OVERLOAD = "CREATE FUNCTION array_upper(text) RETURNS int RETURN -1"
 def simulation() -> Iterator[Simulation]:
     found = Simulation(7, "calm")
     with closing(found.cluster):
-        found.set_up()
         yield found
 
 
@@ -41,6 +40,7 @@ def before_conversion(simulation: Simulation, *statements: str) -> Iterator[None
     entry = introspection.entry
     with pytest.MonkeyPatch.context() as paused:
         paused.setattr(CatalogConverter, "tick", lambda self: None)
+        simulation.set_up()
         with pytest.MonkeyPatch.context() as old:
             old.setattr(introspection, "entry", lambda *args, **kwargs: replace(entry(*args, **kwargs), is_old=True))
             old.setattr(conversion.EntryConverter, "obstacle", lambda self, entry: "")
@@ -87,3 +87,15 @@ def test_a_conversion_may_exceed_the_size_of_a_new_definition(
     assert run(simulation, "GRANT SELECT ON large TO PUBLIC", OLD) == []
     assert run(simulation, "TABLE huge", OLD) == "42P17"
     assert [run(simulation, "DROP VIEW huge", OLD), run(simulation, view("new", 300), OLD)] == [[], "0A000"]
+
+
+def test_the_catalog_is_not_searched_again_once_it_is_converted(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with before_conversion(simulation, SCHEMA[0]):
+        pass
+    wait_for_conversion(simulation)
+    simulation.cluster.run(SECOND)
+    monkeypatch.delattr("nodes.gateway.execution.ddl.conversion.has_work")
+    assert run(simulation, SCHEMA[1]) == []
+    simulation.cluster.run(SECOND)

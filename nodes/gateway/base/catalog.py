@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from nodes.core.engine import Engine
-from nodes.sql.databases import database_def, find_database
+from nodes.sql.databases import all_databases, database_def, find_database
 from nodes.sql.feed import Lineage
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, StoreError
@@ -84,6 +84,11 @@ class Catalog:
         """Returns the namespace of the database with this name. If there is none, no database has the result."""
         entry = find_database(self.table, database)
         return UNKNOWN_NAMESPACE if entry is None else database_def(entry).namespace
+
+    def database_names(self, uncommitted: Iterable[TableDef] = ()) -> dict[str, str]:
+        """Maps the namespaces of the databases to their names, with the `uncommitted` entries of a transaction."""
+        databases = all_databases([*self.objects, *uncommitted])
+        return {database_def(database).namespace: database.short_name for database in databases}
 
     def had_any(self, names: tuple[str, ...], ts: int) -> bool:
         """Returns whether an entry had one of these names at the timestamp `ts`."""

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.executor import Executor
-from nodes.sql.databases import all_databases, database_def
+from nodes.sql.databases import database_def
 from nodes.sql.ddl.grant_changes import grant_changes
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.schema import EntryKind, TableDef
@@ -34,8 +34,7 @@ async def log_grants(txn: SchemaTxn, origin: Origin, authors: set[int], deadline
 
     @cache
     def databases() -> dict[str, str]:
-        listed = all_databases([*catalog.objects, *entries])
-        return {database_def(database).namespace: database.short_name for database in listed}
+        return catalog.database_names(entries)
 
     roles = Roles(roles_entry)
     changes = grant_changes(

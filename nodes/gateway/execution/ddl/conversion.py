@@ -19,7 +19,6 @@ from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.services import Services
 from nodes.sql.conversion import CONVERT, has_work
-from nodes.sql.databases import all_databases, database_def
 from nodes.sql.ddl.planner import PlannedChange
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.schema import TableDef
@@ -37,26 +36,32 @@ log = logging.getLogger("txstore.node")
 
 
 class CatalogConverter:
-    """Converts one batch of old entries after the other. It works only on the node that leads `s0`."""
+    """Converts one batch of old entries after the other. It works only on the node that leads `s0`, and stops
+    for good once none is left.
+    """
 
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._checked_version = -1  # the catalog had nothing to convert at this version
         self._is_running = False
+        self._is_done = False
         self._due_at = 0
 
     def tick(self) -> None:
         host = self._gateway.host
         catalog = self._gateway.catalog
-        if self._is_running or catalog.version == self._checked_version or host.now < self._due_at:
+        if self._is_done or self._is_running or catalog.version == self._checked_version or host.now < self._due_at:
             return
         if host.leader_of("s0") != host.node:
             return
-        if any(map(has_work, catalog.objects)):
+        entries = catalog.objects
+        if any(map(has_work, entries)):
             self._is_running = True
             Task(self._convert_batch(), self._on_ended)
         else:
             self._checked_version = catalog.version
+            # The log may still hold changes of the earlier version, but none after one that this version has made.
+            self._is_done = any(not entry.is_old for entry in entries)
 
     def _on_ended(self, error: StoreError | None) -> None:
         self._is_running = False
@@ -114,9 +119,7 @@ class CatalogConverter:
 
     def _database_of(self, entry: TableDef) -> str:
         """Returns the name of the entry's database, or "" if that is being dropped."""
-        databases = all_databases(self._gateway.catalog.objects)
-        names = {database_def(database).namespace: database.short_name for database in databases}
-        return names.get(namespace_of(entry.name), "")
+        return self._gateway.catalog.database_names().get(namespace_of(entry.name), "")
 
 
 def _table_of(txn: SchemaTxn, index: TableDef) -> TableDef:
