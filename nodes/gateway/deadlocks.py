@@ -22,6 +22,7 @@ from nodes.gateway.base.errors import describe_lock, describe_named_lock, key_va
 from nodes.gateway.execution.services import Services
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.sql.schema import entry_id
 from txstore.protocol import ids
 from txstore.protocol.namespaces import namespace_of
 
@@ -127,7 +128,7 @@ class DeadlockHandler:
                     lock = describe_named_lock(edge.key)
                     statement = ""
                 else:
-                    table = self._gateway.catalog.table_of(abs(edge.table))  # it may be a `definition_id`
+                    table = self._gateway.catalog.table_of(entry_id(edge.table))
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))
                     statement = self._statement_of(edge.waiter)
                     namespaces = [bound.namespace for bound in self._gateway.statistics.current.get(edge.waiter, [])]

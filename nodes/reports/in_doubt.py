@@ -18,6 +18,7 @@ from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.participant.state_machine import Shard, ShardLeadership
 from nodes.messages import InDoubtDetails
 from nodes.replicas.driver import Driver
+from nodes.sql.schema import entry_id
 from txstore.protocol import ids
 from txstore.protocol.requests import DecisionInfo, InDoubtParticipant, TableLockCount, TxnState, TxnSummary
 
@@ -72,7 +73,7 @@ def _shard_report(
 
 
 def _name(driver: Driver, table: int) -> str:
-    entry = driver.catalog.table_of(abs(table))  # it may be a `definition_id`
+    entry = driver.catalog.table_of(entry_id(table))
     return entry.name if entry is not None else ""
 
 

@@ -18,6 +18,7 @@ from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.replicas.driver import Driver, Group
 from nodes.reports.status import in_doubt_summary
+from nodes.sql.schema import entry_id
 from nodes.storage.journal import Journal
 from nodes.workers.pool import WorkerPool
 from txstore.protocol.ids import node_name
@@ -112,7 +113,7 @@ def _of_locks(driver: Driver) -> Iterator[Sample]:
             waiters += len(group.lock_waits.waiters)
             longest.append(group.lock_waits.longest_blocking(participant))
     seconds, table_id = max(longest)
-    table = driver.catalog.table_of(abs(table_id)) if seconds else None  # it may be a `definition_id`
+    table = driver.catalog.table_of(entry_id(table_id)) if seconds else None
     yield sample("txstore_lock_blocking_seconds", seconds, table="" if table is None else table.name)
     yield sample("txstore_locks_held", held)
     yield sample("txstore_lock_waiters", waiters)

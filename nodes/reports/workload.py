@@ -27,7 +27,7 @@ from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.recorders.passwords import without_password
 from nodes.replicas.driver import Driver, Group
-from nodes.sql.schema import EntryKind
+from nodes.sql.schema import EntryKind, entry_id
 from nodes.workers.tasks import MeasureTables
 from txstore.errors import ReplicaStopped, StoreError, TransactionAborted
 from txstore.protocol import ids
@@ -342,13 +342,13 @@ def _table_lock(participant: Participant, table_id: int, mode: Mode) -> TableLoc
 
 def _namespace(participant: Participant, resource: Resource) -> str:
     """Returns the namespace of the table that a locked resource belongs to."""
-    table = participant.state.engine.table(abs(resource[0]))  # it may be a `definition_id`
+    table = participant.state.engine.table(entry_id(resource[0]))
     return "" if table is None else namespace_of(table.name)
 
 
 def _describe(participant: Participant, resource: Resource) -> str:
     """Describes a locked resource, which is (table id, encoded key), in words."""
-    table = participant.state.engine.table(abs(resource[0]))  # it may be a `definition_id`
+    table = participant.state.engine.table(entry_id(resource[0]))
     if len(resource[1]) > KEY_BYTES_SHOWN:
         return f"a long key of {describe_lock(table, [])}"
     return describe_lock(table, [] if table is None else key_values(table, resource[1]))

@@ -525,9 +525,14 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
 def definition_id(entry: int) -> int:
     """Returns the id under which the definition of an entry is locked apart from its rows. Only schema changes want
-    that lock. `abs` gives the entry's id back.
+    that lock.
     """
     return -entry
+
+
+def entry_id(locked: int) -> int:
+    """Returns the id of the entry that a `Lock.table` stands for, which may be a `definition_id`."""
+    return abs(locked)
 
 
 class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):

@@ -16,7 +16,7 @@ from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.sql import keys
 from nodes.sql.gather import indexes
-from nodes.sql.schema import IndexDef, TableDef
+from nodes.sql.schema import IndexDef, TableDef, entry_id
 from nodes.sql.values.types import to_client
 from txstore.errors import (
     LOCK_TIMED_OUT,
@@ -98,7 +98,7 @@ def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef],
         return StoreError.of(replace(info, message=message, detail=dict(info.detail)))
     if cause == RefusalCause.TXN_TOO_OLD:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
-    table = table_of(abs(refusal.table))  # it may be a `definition_id`
+    table = table_of(entry_id(refusal.table))
     shown_key = key_values(table, refusal.key) if table is not None and may_read(table) else []
     return _conflict(refusal, table, shown_key)
 

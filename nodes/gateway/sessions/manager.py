@@ -246,7 +246,7 @@ class SessionManager:
         try:
             database = await databases.find(self._gateway, request.database)
             session = server.sessions[request.pid] = SqlSession(user, request.pid, channel, self._hub, database)
-            session.runner.endpoints = request.endpoints
+            session.runner.connect(request.endpoints)
             session.start(database, request.settings)
         except (FatalError, StoreError) as error:
             server.link.send(relay.Refused(request.pid, str(error)))

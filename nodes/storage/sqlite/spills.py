@@ -25,7 +25,7 @@ import apsw
 import msgspec
 
 from nodes.core.engine import SpillInfo
-from nodes.sql.schema import UNCOMMITTED, Change, Image
+from nodes.sql.schema import UNCOMMITTED, Change, Image, entry_id
 from nodes.storage.sqlite import reinserts
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout
@@ -108,7 +108,8 @@ def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
 
 def hidden_tables(connection: SqliteConnection) -> list[tuple[bytes, int]]:
     """Returns the id of the transaction and that of the entry for each hidden interval, whether it is open or not."""
-    return connection.read("SELECT txn, abs(table_id) FROM engine_hidden") if _has_tables(connection) else []
+    rows = connection.read("SELECT txn, table_id FROM engine_hidden") if _has_tables(connection) else []
+    return [(txn, entry_id(locked)) for txn, locked in rows]
 
 
 def _ddl_of(connection: SqliteConnection, txn: bytes) -> dict[int, SpilledDdl]:

@@ -32,7 +32,7 @@ from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import Fragment, RowLocks, ShardRows, WaitPolicy
+from nodes.sql.schema import Fragment, RowLocks, ShardRows, WaitPolicy, entry_id
 from txstore.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
 from txstore.protocol import ids
 
@@ -283,7 +283,7 @@ class RowLocker:
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""
         winner = ids.to_text(blocker[0])
-        table = self._state.engine.table(abs(blocker[1][0]))  # it may be a `definition_id`
+        table = self._state.engine.table(entry_id(blocker[1][0]))
         name = "" if table is None else table.local_name
         hint = "The statement has changed nothing. Try again when that transaction has ended."
         detail = {"more": f'It waited for the transaction {winner} in relation "{name}".', "hint": hint}

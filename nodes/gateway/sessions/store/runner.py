@@ -101,11 +101,17 @@ class SessionRunner:
         self._apply = apply
         self._left_out: list[dict[str, str]] = []  # the last warnings that the catalogs lack an object
         self._sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
-        self.endpoints = Endpoints()  # set before the first statement
+        self.endpoints = Endpoints()  # see `connect`
+        self._origin: Origin | None = None
         self._facts = ""  # the last `Statement.session`, unless it is outdated
         self._facts_key = (0, False, "")  # what `_facts` depends on
         self._rows_memory: list[object] = []  # counts the present statement's `cluster_rows` for the user
         self._wasted_runs = 0  # the runs of the present statement that did not use a lock that was reserved for them
+
+    def connect(self, endpoints: Endpoints) -> None:
+        """Notes the addresses of the session's connection. Call it before the first statement."""
+        self.endpoints = endpoints
+        self._origin = Origin(VIA_SQL, endpoints.client_address)
 
     async def run(
         self, command: SqlCommand, params: Params, is_autocommit: bool, copy_part: CopyPart | None = None
@@ -336,7 +342,7 @@ class SessionRunner:
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
         statement.context = settings.context
         statement.application = settings.application
-        statement.origin = Origin(VIA_SQL, self.endpoints.client_address)
+        statement.origin = self._origin
         statement.may_spool = True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = self._session_facts()
