@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import psycopg
 import pytest
 
+from tests.nodes.pgwire.raw import SYNC, RawConnection, bind, execute, parse
 from tests.nodes.pgwire.sessions import differences
 from tests.support.waiting import TIMEOUT_S, eventually
 
@@ -125,10 +127,10 @@ def test_a_cursor_commits_no_effects_of_rows_that_were_not_fetched(server, datab
     assert not differences(server, database, script)
 
 
-def test_a_row_limit_commits_no_effects_of_the_later_rows(server, connection):
+def test_a_row_limit_commits_no_effects_of_the_later_rows(connection):
     connection.execute("CREATE SEQUENCE limited")
     draw = [parse("SELECT nextval('limited') FROM generate_series(1, 2)"), bind(), execute("", 1)]
-    with RawClient(server) as raw:
+    with closing(RawConnection(connection)) as raw:
         assert "E 0A000" in raw.send(*draw, SYNC)
         assert "E 0A000" not in raw.send(*draw, execute("", 1), SYNC)
 
