@@ -209,8 +209,9 @@ class CallPinner:
         functions = [self._convert(self._objects.by_name[full_name]) for full_name in full_names]
         namespace, schema, old_name = name_of(functions[0])
         stem = old_name.encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
-        for number in count(1):
-            new_name = f"{stem}_original_{number}"
+        numbers = count(1)
+        while True:
+            new_name = f"{stem}_original_{next(numbers)}"
             name = (namespace, schema, new_name)
             copies = [_renamed(function, schema, old_name, new_name) for function in functions]
             existing = self._objects.named.get(name, [])

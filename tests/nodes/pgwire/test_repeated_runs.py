@@ -108,8 +108,8 @@ def test_a_cursor_commits_no_effects_of_rows_that_were_not_fetched(server, datab
         {function("noted(n int) RETURNS int", "BEGIN INSERT INTO notes VALUES (n); RETURN n; END")}
         {function("doubled(n int) RETURNS int", "BEGIN RETURN 2 * n; END")}
         BEGIN; DECLARE c CURSOR {noting}; FETCH 2 c; FETCH c; CLOSE c; COMMIT
-        BEGIN; DECLARE c SCROLL CURSOR {noting}; MOVE LAST c; COMMIT
-        BEGIN; DECLARE c CURSOR WITH HOLD {noting}; FETCH c; COMMIT; CLOSE c
+        BEGIN; DECLARE c SCROLL CURSOR {noting}; MOVE ALL c; COMMIT
+        BEGIN; DECLARE c NO SCROLL CURSOR WITH HOLD {noting}; FETCH c; COMMIT; CLOSE c
         DECLARE c CURSOR WITH HOLD {noting}
         FETCH c; CLOSE c
         BEGIN; SAVEPOINT s; DECLARE c CURSOR {noting}; FETCH c; ROLLBACK TO s; COMMIT
