@@ -7,6 +7,8 @@ from typing import Protocol
 
 
 class Named(Protocol):
+    """A schema object, or its entry in the catalog."""
+
     @property
     def name(self) -> str: ...
 

@@ -142,7 +142,7 @@ async def _refuse_session_locks(session: SqlSession, rows: ResultSet) -> None:
     No rollback would release those of the rows that are never fetched.
     """
     counts = Counter([effect for effect in rows.effects if effect.kind == EffectKind.LOCK])
-    counts.subtract([each._replace(kind=EffectKind.LOCK) for each in rows.effects if each.kind == EffectKind.UNLOCK])
+    counts.subtract([call._replace(kind=EffectKind.LOCK) for call in rows.effects if call.kind == EffectKind.UNLOCK])
     taken = list(counts.elements())
     if len(taken) > 1 and (rows.total > 1 or rows.cursor):
         for effect in taken:
