@@ -18,7 +18,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.undo import ChangedRows, Findings, KeyKind, ParentColumns, RowChange, ValueCount
+from txstore.protocol.undo import ChangedRows, Findings, KeyColumns, KeyKind, RowChange, ValueCount
 
 
 class Change(NamedTuple):
@@ -140,17 +140,28 @@ class CountRows(msgspec.Struct, array_like=True, tag="count rows"):
         page = rows.unpack(table, self.packed)
         counts = Counter([side.key_in(row) for row in page])
         holders = {}
-        parents = {}
+        spellings: dict[tuple[Any, ...], list[list[str | None]]] = {}
+        findings = Findings()
+        positions = tuple([position for position, _ in query.columns])
         if query.kind == KeyKind.PARENT:
             holders = {side.key_in(row): versions.identity(list(rows.key_of(table, row))) for row in page}
-            positions = tuple([position for position, _ in query.columns])
             is_primary = set(positions) == set(table.primary_key)
-            parents = {query.constraint: ParentColumns(table.id, () if is_primary else positions)}
-        value_counts = [
+            findings.parents[query.constraint] = KeyColumns(table.id, () if is_primary else positions)
+        elif query.kind == KeyKind.CHILD:
+            findings.children[query.constraint] = KeyColumns(table.id, positions)
+            converter = versions.RowConverter(table)
+            for row in {repr([row[at] for at in positions]): row for row in page}.values():
+                spellings.setdefault(side.key_in(row), []).append(converter.texts_at(row, sorted(set(positions))))
+        findings.value_counts = [
             ValueCount(
-                query.constraint, query.kind, versions.identity(list(value)), counts[value], holders.get(value, b"")
+                query.constraint,
+                query.kind,
+                versions.identity(list(value)),
+                counts[value],
+                holders.get(value, b""),
+                spellings.get(value, []),
             )
             for value in query.wanted()
             if value in counts
         ]
-        return msgspec.msgpack.encode(Findings(value_counts=value_counts, parents=parents))
+        return msgspec.msgpack.encode(findings)

@@ -80,6 +80,10 @@ class RowConverter:
         """Returns the version that the row with this primary key has got at `ts`. `row` is None for a deletion."""
         return RowVersion(self._entry.id, identity(key), ts, None if row is None else self._texts(row), is_reinsert)
 
+    def texts_at(self, row: list[Any], positions: list[int]) -> list[str | None]:
+        """Returns the texts that a version of a table's row has at these positions."""
+        return [None if row[at] is None else self._printers[at](row[at]) for at in positions]
+
     def _texts(self, row: list[Any]) -> list[str | None]:
         if self._entry.kind == EntryKind.SEQUENCE:
             return _sequence_texts(sequences.from_row(row[1:]))

@@ -73,7 +73,8 @@ class KeyDelta(msgspec.Struct, array_like=True, gc=False):
 class ValueCount(msgspec.Struct, array_like=True, gc=False):
     """Counts the rows that have a `value` at present. The counts of one statement's result add up.
 
-    For the kind PARENT, `holder` is the key of the row that has the value.
+    For the kind PARENT, `holder` is the key of the row that has the value. For CHILD, `spellings` has the value's
+    distinct texts in these rows, such as 1.0 and 1.00, as in a backup and in the order of the table's columns.
     """
 
     constraint: int
@@ -81,11 +82,12 @@ class ValueCount(msgspec.Struct, array_like=True, gc=False):
     value: bytes
     count: int
     holder: bytes = b""
+    spellings: list[list[str | None]] = []
 
 
-class ParentColumns(msgspec.Struct, array_like=True, frozen=True):
-    """The id of a foreign key's parent `table`, and the `positions` of the columns that it refers to. There are none
-    if these are the primary key.
+class KeyColumns(msgspec.Struct, array_like=True, frozen=True):
+    """The id of the `table` on one side of a foreign key, and the `positions` of the key's columns there. A parent has
+    none if these are its primary key.
     """
 
     table: int
@@ -98,11 +100,13 @@ class Findings(msgspec.Struct, array_like=True):
     `obstacles` says in words why some rows cannot be undone, whatever becomes of the others. For the remaining rows,
     that follows from the `deltas` and `value_counts` of all statements together. If the table has added columns, a
     transaction also gets these rows `completed`, as they were judged. It must send them to UNDO_ROWS in that form.
-    `parents` describes the foreign keys for which `value_counts` has holders, by their ids.
+    `parents` describes the foreign keys for which `value_counts` has holders, by their ids, and `children` those for
+    which it has spellings.
     """
 
     obstacles: dict[int, str] = {}
     deltas: list[KeyDelta] = []
     value_counts: list[ValueCount] = []
     completed: dict[int, RowChange] = {}
-    parents: dict[int, ParentColumns] = {}
+    parents: dict[int, KeyColumns] = {}
+    children: dict[int, KeyColumns] = {}

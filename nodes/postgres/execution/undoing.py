@@ -506,11 +506,13 @@ class _DeltaFinder:
     def _add(self, id: int, kind: KeyKind, old: dict[int, Key], new: dict[int, Key]) -> tuple[list[Key], list[Key]]:
         """Adds the deltas from the rows' `new` values back to their `old` ones. Returns the gained and lost values.
 
-        A parent that has taken the key of another loses its value, and the other gains it, even if it is the same.
+        In a foreign key, a row that has taken the key of another loses its value, and the other gains it, even if it is
+        the same.
         """
 
         def is_kept(number: int) -> bool:
-            return old.get(number) == new.get(number) and (kind != KeyKind.PARENT or self._changes[number].is_update)
+            is_same_row = kind not in (KeyKind.PARENT, KeyKind.CHILD) or self._changes[number].is_update
+            return is_same_row and old.get(number) == new.get(number)
 
         gained = {number: value for number, value in old.items() if not is_kept(number)}
         lost = {number: value for number, value in new.items() if not is_kept(number)}

@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Set
+from collections.abc import Callable, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -233,6 +233,10 @@ PEOPLE = [
     "INSERT INTO people VALUES (1, 'ace', 'private'), (2, 'bee', NULL)",
     "INSERT INTO by_id VALUES (1, 1), (2, 2)",
     "INSERT INTO by_login VALUES (1, 'ace'), (2, 'bee')",
+    "CREATE TABLE kinds (id int PRIMARY KEY, name text)",
+    "CREATE TABLE things (id int PRIMARY KEY, kind int REFERENCES kinds, note text)",
+    "INSERT INTO kinds VALUES (1, 'tea'), (2, 'jam')",
+    "INSERT INTO things VALUES (1, 1)",
 ]
 EMPTYING = ["DELETE FROM by_id", "DELETE FROM by_login"]
 DELETE_ADA = "DELETE FROM people WHERE id = 1"
@@ -244,8 +248,8 @@ COPY_PEOPLE = "ALTER TABLE people ADD number serial"
 # Each case has the mistake, the later commits, and the conflicts by table. "UNDO 0" undoes the first later commit.
 # A semicolon and a space separate the statements of a later commit.
 REPLACEMENTS = {
-    "a new parent": (EMPTYING, [DELETE_ADA, ADD_BOB], {"by_id": 1, "by_login": 1}),
     "a new parent in one transaction": (EMPTYING, [REINSERT], BOTH),
+    "a new parent": (EMPTYING, [DELETE_ADA, ADD_BOB], {"by_id": 1, "by_login": 1}),
     "an equal row in one transaction": (["UPDATE people SET bio = NULL"], [REINSERT], {"people": 1}),
     "a new parent in one statement": (
         EMPTYING,
@@ -270,6 +274,19 @@ REPLACEMENTS = {
     "a reinsert after a copy": (EMPTYING, [f"{COPY_PEOPLE}; {REINSERT}"], BOTH),
     "a key that has shifted": (EMPTYING, ["UPDATE people SET id = id - 1"], {"by_id": 2, "by_login": 2}),
     "a mistake that reinserts": ([DELETE_ADA, ADD_BOB, "DELETE FROM by_id"], ["UPDATE by_login SET id = 3"], {}),
+    "a child of the new parent": (
+        [DELETE_ADA, ADD_BOB], ["INSERT INTO by_id VALUES (3, 1)"], {"people": 1, "by_id": 1, "by_login": 1},
+    ),
+    "a child of the name's new holder": (
+        [DELETE_ADA, "INSERT INTO people VALUES (3, 'ace')"],
+        ["UPDATE by_login SET owner = 'ace'"],
+        {"people": 2, "by_id": 1, "by_login": 1},
+    ),
+    "children that have stayed": (
+        ["WITH gone AS (DELETE FROM kinds RETURNING id) INSERT INTO kinds SELECT id, 'wrong' FROM gone", *EMPTYING[:1]],
+        ["UPDATE things SET note = 'later'"],
+        {},
+    ),
     "a cascade": ([DELETE_ADA], [ADD_BOB], {"people": 1, "by_id": 1, "by_login": 1}),
     "the row itself": (["UPDATE people SET bio = NULL"], [DELETE_ADA, ADD_BOB], {"people": 1}),
     "a name that has moved": (
@@ -733,18 +750,22 @@ def run_script(client: Cluster, script: str, before: State) -> tuple[str, Commit
 
 
 def replaced_keys(
-    commits: list[Commit], first: int, ignored: Set[tuple[Any, ...]] = frozenset()
+    commits: list[Commit],
+    first: int,
+    ignored: Set[tuple[Any, ...]] = frozenset(),
+    part: Callable[..., object] = lambda key, row: None,
 ) -> set[tuple[Any, ...]]:
     """Returns the keys whose rows have come or gone from the commit number `first` on, unless that was undone.
 
-    The first commit's reinserts of the `ignored` keys do not count.
+    The first commit's reinserts of the `ignored` keys do not count. A change of a row's `part` does.
     """
     replaced_by: dict[tuple[Any, ...], int] = {}
     for number in range(first, len(commits)):
         state, undone, reinserted = commits[number]
         if number == first:
             reinserted -= ignored
-        for key in (state.keys() ^ commits[number - 1].state.keys()) | reinserted:
+        old, new = ({(key, part(key, row)) for key, row in each.items()} for each in (commits[number - 1].state, state))
+        for key in {key for key, _ in old ^ new} | reinserted:
             if replaced_by.setdefault(key, number) == undone:
                 del replaced_by[key]
     return set(replaced_by)
@@ -786,6 +807,7 @@ def model_undo(commits: list[Commit], number: int, present: State, width: int) -
     }
 
     undone = {key for key in changed if is_unchanged(key)}
+    new_children = replaced_keys(commits, number, reinserted - changed, parent_of)
     while True:
         final = {key: row for key, row in present.items() if key not in undone}
         final |= {key: before_today[key] for key in undone if key in before}
@@ -796,9 +818,12 @@ def model_undo(commits: list[Commit], number: int, present: State, width: int) -
             parent = parent_of(key, row)
             if any(holders[value] > 1 for value in gained):
                 blamed.add(key)
+            stays = parent == parent_of(key, present.get(key)) and key not in reinserted & undone
             if parent is not None and parent not in final:
-                blamed.add(parent if parent == parent_of(key, present.get(key)) else key)
-            elif parent in new_parents - (reinserted & undone) and parent != parent_of(key, present.get(key)):
+                blamed.add(parent if stays else key)
+            elif parent is not None and parent in reinserted & undone:
+                blamed |= {parent} if stays and key in new_children else set()
+            elif parent in new_parents and not stays:
                 blamed.add(key)
         if not blamed:
             return Commit(final, number, reinserted & undone), len(undone), len(changed - undone)

@@ -4,7 +4,9 @@ A key does not identify a row for ever: Ada's account is deleted, and Bob takes 
 neither Ada's notes nor her old values, even if his row looks just like hers. Only the versions since the transaction
 can tell that, so this module reads them, from the store's history and from the archive.
 
-A row's *state* is whether it exists, with the values to which a foreign key refers. A row is *replaced* once its state
+Nor may the undo of that change give Ada the notes that Bob has written since.
+
+A row's *state* is whether it exists, with its values in a foreign key. A row is *replaced* once its state
 has changed or a commit has deleted it and inserted another (a *reinsert*), until the undo of that very commit.
 """
 
@@ -31,7 +33,7 @@ READING = "reading later changes"
 class Watch(NamedTuple):
     """Asks which rows of a `table` were replaced after the timestamp `after`.
 
-    `rule` is as in `Worksheet.add_later`. The state of a row has the values at these `positions`.
+    `rule` is as in `LaterVersion`. The state of a row has the values at these `positions`.
     """
 
     rule: int
@@ -82,7 +84,7 @@ class ReplacementFinder:
         self._undone: dict[int, int] = {}  # maps the commit of each undo to the one that it has undone
 
     def mark(self, changed: list[Table]) -> None:
-        """Marks the parents that the findings name, and the rows that the transaction has left in the `changed` tables.
+        """Marks the parents and children of the findings, and the rows that the transaction has left in `changed`.
 
         Raises a StoreError if the versions since the commit are incomplete.
         """
@@ -93,11 +95,12 @@ class ReplacementFinder:
             counts = self._worksheet.counts(table.old_id)
             if counts.inserted or counts.updated:
                 watches.append(Watch(table.old_id, table.definition, (), self._ts))
-        for rule, parent in self._worksheet.parents.items():
-            if parent.table not in present:
-                raise refusal("a table that its rows refer to was replaced meanwhile: try again")
-            # The transaction itself may have replaced a parent, in a row that cannot be undone.
-            watches.append(Watch(rule, present[parent.table], parent.positions, self._ts - 1))
+        children = {-id: side for id, side in self._worksheet.handed_over().items()}
+        for rule, side in (self._worksheet.parents | children).items():
+            if side.table not in present:
+                raise refusal("a table that shares a foreign key with its rows was replaced meanwhile: try again")
+            # The transaction itself may have replaced a parent or added a child, in a row that cannot be undone.
+            watches.append(Watch(rule, present[side.table], side.positions, self._ts - 1))
         if not watches:
             return
         try:
@@ -109,7 +112,7 @@ class ReplacementFinder:
             advice = "so its rows could go to others that have taken their keys: restore a copy of its tables instead"
             raise refusal(f"{reason}, {advice}") from error
         for watch in watches:
-            self._worksheet.mark_replaced(watch.rule, self._replaced_keys(watch))
+            self._worksheet.mark_replaced(watch.rule, self._replaced_rows(watch))
 
     def _read(self, watches: list[Watch]) -> None:
         """Adds the versions since the commit to the worksheet: from the archive as far as it reaches, and then from the
@@ -150,7 +153,7 @@ class ReplacementFinder:
         is_known = bool(lineage) and lineage[0].object.id in self._earlier
         # A table with a hidden key has no shard key, and a copy gives its rows new keys.
         if not is_known or (lineage[0].object.id != present.object.id and not present.object.shard_by):
-            self._worksheet.mark_all_parents(watch.rule)
+            self._worksheet.mark_all(watch.rule)
             return
         identities = [present.identity_of(column) for column in present.columns if column.position in watch.positions]
         for id, newest in {version.object.id: version for version in lineage}.items():
@@ -209,10 +212,12 @@ class ReplacementFinder:
                 if row.ts < self._ts
             )
 
-    def _replaced_keys(self, watch: Watch) -> Iterator[bytes]:
+    def _replaced_rows(self, watch: Watch) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yields the key and the present encoded state of each replaced row."""
         for key, versions in groupby(self._worksheet.later(watch.rule), key=itemgetter(0)):
             replaced_at = 0
             is_doubtful = False
+            new = None
             for (_, _, old, _), (_, ts, new, is_reinsert) in pairwise(versions):
                 if ts <= watch.after or (old == new and is_reinsert is False):
                     continue
@@ -223,4 +228,4 @@ class ReplacementFinder:
                     replaced_at = 0
             if replaced_at:
                 self.has_doubts |= is_doubtful
-                yield key
+                yield key, new

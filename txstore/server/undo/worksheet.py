@@ -21,7 +21,7 @@ from typing import NamedTuple
 import msgspec
 
 from txstore.errors import TooLarge
-from txstore.protocol.undo import Findings, KeyKind, ParentColumns, RowChange
+from txstore.protocol.undo import Findings, KeyColumns, KeyKind, RowChange
 from txstore.protocol.versions import RowVersion
 
 BATCH_ROWS = 2_000
@@ -35,6 +35,7 @@ Values = list[str | None] | None
 # of a conflict has either an `obstacle`, or the delta that was refused in this `round`. `completed` has the images to
 # write, if the table has columns that the transaction never saw. `later` has versions of the rows that are
 # watched for a replacement (replacements.py), and a value `is_new` if its `holder` has replaced another.
+# `new_children` counts the children that have come to a value since just before the transaction.
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
 CREATE TABLE changes (id INTEGER PRIMARY KEY, tbl, key, before, after, before_ts DEFAULT 0, is_reinsert,
@@ -43,8 +44,9 @@ CREATE INDEX changes_by_table ON changes (tbl);
 CREATE TABLE deltas (rule, value, kind, row INTEGER, is_gain, PRIMARY KEY (row, rule, kind, is_gain, value))
     WITHOUT ROWID;
 CREATE INDEX deltas_by_value ON deltas (rule, value);
-CREATE TABLE value_counts (rule, value, is_of_children, count, holder, is_new DEFAULT false,
+CREATE TABLE value_counts (rule, value, is_of_children, count, holder, is_new DEFAULT false, new_children DEFAULT 0,
     PRIMARY KEY (rule, value, is_of_children)) WITHOUT ROWID;
+CREATE TABLE spellings (rule, state, value, PRIMARY KEY (rule, state)) WITHOUT ROWID;
 CREATE INDEX value_counts_by_holder ON value_counts (rule, holder) WHERE holder IS NOT NULL;
 CREATE TABLE later (rule, key, ts, state, is_reinsert, PRIMARY KEY (rule, key, ts)) WITHOUT ROWID;
 CREATE TABLE completed (row INTEGER PRIMARY KEY, before, after);
@@ -53,14 +55,16 @@ CREATE INDEX conflicts_by_round ON conflicts (round)"""
 _ALL_VALUES = "SELECT DISTINCT rule, value FROM deltas"
 _VALUES_OF_LAST_ROUND = """
 SELECT DISTINCT deltas.rule, value FROM conflicts CROSS JOIN deltas USING (row) WHERE round = :round - 1"""
-_COUNT = """coalesce((SELECT count FROM value_counts
+_COUNT = """coalesce((SELECT {column} FROM value_counts
     WHERE (rule, value, is_of_children) = (suspects.rule, suspects.value, {is_of_children})), 0)"""
+_LOST_CHILDREN = f"sum(kind = {KeyKind.CHILD} AND NOT is_gain)"
 # `holders` and `children` count the rows that keep the value, and `gains` those that become its holders.
 _REFUSE = f"""
 WITH suspects AS ({{suspects}}), outcomes AS MATERIALIZED (
     SELECT rule, value,
-        {_COUNT.format(is_of_children=0)} - sum(kind != {KeyKind.CHILD} AND NOT is_gain) AS holders,
-        {_COUNT.format(is_of_children=1)} - sum(kind = {KeyKind.CHILD} AND NOT is_gain) AS children,
+        {_COUNT.format(column="count", is_of_children=0)} - sum(kind != {KeyKind.CHILD} AND NOT is_gain) AS holders,
+        {_COUNT.format(column="count", is_of_children=1)} - {_LOST_CHILDREN} AS children,
+        {_COUNT.format(column="new_children", is_of_children=1)} - {_LOST_CHILDREN} AS new_children,
         sum(kind != {KeyKind.CHILD} AND is_gain) AS gains,
         EXISTS (SELECT 1 FROM value_counts WHERE (rule, value) = (suspects.rule, suspects.value) AND is_new) AS is_new
     FROM suspects CROSS JOIN deltas USING (rule, value) WHERE row NOT IN (SELECT row FROM conflicts)
@@ -71,11 +75,18 @@ FROM outcomes CROSS JOIN deltas USING (rule, value) WHERE CASE kind
     WHEN {KeyKind.UNIQUE} THEN is_gain AND holders + gains > 1
     WHEN {KeyKind.RIVAL} THEN is_gain AND holders > 0
     WHEN {KeyKind.CHILD} THEN is_gain AND gains = 0 AND (holders < 1 OR is_new)
-    WHEN {KeyKind.PARENT} THEN NOT is_gain AND gains = 0 AND children > 0 END"""
-# This adds a version if its row is a parent in that foreign key, or one that the transaction has left in that table.
+    WHEN {KeyKind.PARENT} THEN NOT is_gain AND iif(gains = 0, children, new_children) > 0 END"""
+# This finds a value of a foreign key that has children, and that the undo takes from one parent and gives to another.
+_HANDOVER = f"""
+SELECT 1 FROM value_counts CROSS JOIN deltas USING (rule, value)
+WHERE rule = ? AND is_of_children AND kind = {KeyKind.PARENT} AND is_gain LIMIT 1"""
+_ADD_NEW_CHILD = """
+UPDATE value_counts SET new_children = new_children + 1
+WHERE rule = ?1 AND is_of_children AND value = (SELECT value FROM spellings WHERE rule = ?1 AND state = ?2)"""
+# This adds a version of any child, of a parent in that foreign key, or of a row that the transaction has left.
 _ADD_LATER = """
 INSERT INTO later SELECT ?1, ?2, ?3, ?4, ?5
-WHERE EXISTS (SELECT 1 FROM value_counts WHERE rule = ?1 AND holder = ?2)
+WHERE ?1 < 0 OR EXISTS (SELECT 1 FROM value_counts WHERE rule = ?1 AND holder = ?2)
     OR EXISTS (SELECT 1 FROM changes WHERE tbl = ?1 AND key = ?2 AND after IS NOT NULL)
 ON CONFLICT DO UPDATE SET is_reinsert = is_reinsert OR ?5"""
 _REPLACED = "it was deleted later, and another row has taken its key"
@@ -108,7 +119,8 @@ class Counts(NamedTuple):
 class LaterVersion(NamedTuple):
     """Gives the `state` that a watched row has from `ts` on (replacements.py). `is_reinsert` is as in `RowVersion`.
 
-    The `rule` is the id of a foreign key for a parent, and that of its table for a row of the transaction.
+    The `rule` is the id of a foreign key for a parent, and its negative for a child. For a row of the transaction, it
+    is the id of its table.
     """
 
     rule: int
@@ -146,7 +158,8 @@ class Worksheet:
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
-        self.parents: dict[int, ParentColumns] = {}  # as in `Findings`
+        self.parents: dict[int, KeyColumns] = {}  # as in `Findings`
+        self._children: dict[int, KeyColumns] = {}
 
     def clear(self) -> None:
         self._db.execute("DELETE FROM changes")
@@ -193,7 +206,8 @@ class Worksheet:
 
     def forget_findings(self) -> None:
         self.parents = {}
-        tables = ("deltas", "value_counts", "conflicts", "completed", "later")
+        self._children = {}
+        tables = ("deltas", "value_counts", "spellings", "conflicts", "completed", "later")
         self._db.executescript("".join([f"DELETE FROM {table};" for table in tables]))
 
     def add_findings(self, ids: list[int], answer: list[Findings]) -> None:
@@ -202,6 +216,7 @@ class Worksheet:
         holders: dict[tuple[int, bytes, bool], bytes] = {}
         for findings in answer:
             self.parents |= findings.parents
+            self._children |= findings.children
             obstacles = ((ids[number], obstacle) for number, obstacle in findings.obstacles.items())
             self._db.executemany("INSERT INTO conflicts (row, round, obstacle) VALUES (?, 0, ?)", obstacles)
             deltas = (
@@ -217,8 +232,14 @@ class Worksheet:
                 value = value_count.constraint, value_count.value, value_count.kind == KeyKind.CHILD
                 counts[value] += value_count.count
                 holders[value] = value_count.holder
+                spellings = ((value[0], _encoded(texts), value[1]) for texts in value_count.spellings)
+                self._db.executemany("INSERT OR IGNORE INTO spellings VALUES (?, ?, ?)", spellings)
         value_counts = ((*value, count, holders[value] or None) for value, count in counts.items())
-        self._db.executemany("INSERT OR REPLACE INTO value_counts VALUES (?, ?, ?, ?, ?, false)", value_counts)
+        self._db.executemany("INSERT OR REPLACE INTO value_counts VALUES (?, ?, ?, ?, ?, false, 0)", value_counts)
+
+    def handed_over(self) -> dict[int, KeyColumns]:
+        """Returns the child's side of each foreign key in which the undo would give some children another parent."""
+        return {id: side for id, side in self._children.items() if self._db.execute(_HANDOVER, (id,)).fetchone()}
 
     def add_later(self, versions: Iterable[LaterVersion]) -> None:
         """Takes versions in any order, and keeps those of the rows on which the undo relies."""
@@ -239,17 +260,21 @@ class Worksheet:
         for key, ts, state, is_reinsert in self._db.execute(query, (rule,)):
             yield key, ts, state, None if is_reinsert is None else bool(is_reinsert)
 
-    def mark_replaced(self, rule: int, keys: Iterable[bytes]) -> None:
-        """Notes that the rows with these keys are not those that the transaction knew."""
+    def mark_replaced(self, rule: int, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Notes that some rows are not those that the transaction knew. Each has its key and its present state."""
+        if rule < 0:
+            self._db.executemany(_ADD_NEW_CHILD, ((-rule, state) for _, state in rows))
+            return
         if rule in self.parents:
             sql = "UPDATE value_counts SET is_new = true WHERE rule = ? AND holder = ?"
         else:
             sql = f"""INSERT OR IGNORE INTO conflicts (row, round, obstacle)
                 SELECT id, 0, '{_REPLACED}' FROM changes WHERE tbl = ? AND key = ?"""
-        self._db.executemany(sql, ((rule, key) for key in keys))
+        self._db.executemany(sql, ((rule, key) for key, _ in rows))
 
-    def mark_all_parents(self, rule: int) -> None:
-        """Notes that no parent in this foreign key is known to be the one that the transaction knew."""
+    def mark_all(self, rule: int) -> None:
+        """Notes that no parent, or no child, in this foreign key is known to be one that the transaction knew."""
+        self._db.execute("UPDATE value_counts SET new_children = count WHERE rule = ? AND is_of_children", (-rule,))
         self._db.execute("UPDATE value_counts SET is_new = true WHERE rule = ? AND holder IS NOT NULL", (rule,))
 
     def find_conflicts(self) -> None:
