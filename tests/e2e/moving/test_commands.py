@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import getpass
 import itertools
+import json
 import os
 import re
 import signal
@@ -25,6 +27,7 @@ from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import SnapshotTooOld, StoreError
+from txstore.protocol import audit
 from txstore.protocol.requests import Request
 from txstore.server.backups import dump
 from txstore.server.config.data_dir import DataDir
@@ -243,6 +246,15 @@ def test_the_slot_counts_as_growing_while_the_mover_is_cut_off_from_the_source(m
 
 
 # -- orders
+
+
+@pytest.mark.long
+def test_the_grants_of_a_move_are_logged_with_its_operator(move: Move) -> None:
+    move.source.execute("GRANT SELECT ON notes TO PUBLIC")
+    stop(move.follow())
+    entries = [json.loads(data) for (data,) in move.operator.query(f"SELECT data FROM {audit.TABLE}")]
+    grants = [entry for entry in entries if entry["what"] == f"change privileges of table notes in {move.database}"]
+    assert {(entry["by"], entry["via"]) for entry in grants} == {(getpass.getuser(), "command")}
 
 
 def test_all_orders_work_without_a_mover(move: Move) -> None:

@@ -18,8 +18,10 @@ from rich.live import Live
 from rich.text import Text
 
 from txstore.client import Cluster
+from txstore.client.pool import request_origin
 from txstore.errors import BadRequest, StoreError
 from txstore.server import store
+from txstore.server.accounts import actors
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
 from txstore.server.backups.terminal import one_line
 from txstore.server.config.data_dir import MANAGE
@@ -96,7 +98,7 @@ class Command(BaseCommand):
 
     def handle(self, *, subcommand: Callable[..., None], **arguments: Any) -> None:
         try:
-            with store.operator_client() as cluster:
+            with store.operator_client() as cluster, request_origin.set(actors.current().origin):
                 subcommand(cluster, **arguments)
         except (MoveError, StoreError) as error:
             # The error may have the name of a user's table, or a value.
