@@ -10,7 +10,7 @@ in reserved tables. An application reaches those only with the library's own sta
 
 *Invariant*: a kind of message that is not listed here is refused.
 
-*Left out*: applications with the same right share the names of locks, feeds and jobs.
+*Left out*: applications with the same right share the names of locks and jobs.
 """
 
 from __future__ import annotations
@@ -67,8 +67,7 @@ _MESSAGES: dict[type, str] = {
 _STATEMENTS: dict[str, tuple[str, ...]] = {
     library_sql.LOCK_CREATE: (LOCKS, FEEDS, MAPREDUCE),
     **dict.fromkeys((library_sql.DECISION_CREATE, library_sql.DECISION_FIND, library_sql.DECISION_OLD), (ATOMIC,)),
-    **dict.fromkeys((library_sql.FEED_CREATE, library_sql.FEED_DELETE, library_sql.FEED_INSERT), (FEEDS,)),
-    library_sql.FEED_FIND: (FEEDS,),
+    library_sql.FEED_CREATE: (FEEDS,),
     **dict.fromkeys((*library_sql.MAP_READS, *library_sql.MAP_WRITES), (MAPREDUCE,)),
 }
 # The first parameter of these statements is the lock's name. Each maps to its number of parameters (without the
@@ -83,6 +82,8 @@ _LOCK_STATEMENTS: dict[str, tuple[int, int]] = {
     library_sql.LOCK_LIST_ONE: (2, 0),
     library_sql.LOCK_LIST_ALL: (2, 0),
 }
+# The first parameter of these statements is the name of a subscription.
+_FEED_STATEMENTS = (library_sql.FEED_FIND, library_sql.FEED_DELETE, library_sql.FEED_INSERT)
 # In a transaction, these could lock the rows of other users and of the store: by a scan, or by lock escalation.
 _SCANS = {library_sql.LOCK_LIST_ALL, library_sql.DECISION_OLD}
 _SCANS_AND_LOCKS = _SCANS | set(_LOCK_STATEMENTS)
@@ -196,13 +197,18 @@ def _library_statement(statement: Statement, application: Certificate) -> Statem
     if sql in _STATEMENTS:
         _require(application, *_STATEMENTS[sql])
     elif sql in _LOCK_STATEMENTS and len(params) == _LOCK_STATEMENTS[sql][0]:
-        right = _lock_right(params[0])
+        right = _lock_right(params[0], application)
         # The advisory locks of `txstore.backend` fence a decision.
         _require(application, right, ATOMIC if (sql, right) == (library_sql.LOCK_FENCE, LOCKS) else right)
         checked.appends_timestamp = sql != library_sql.LOCK_RELEASE
         # The application cannot name another owner, such as user 0, which may act on any lease.
         if owner_index := _LOCK_STATEMENTS[sql][1]:
             params[owner_index] = application.user
+    elif sql in _FEED_STATEMENTS and params and isinstance(params[0], str):
+        _require(application, FEEDS)
+        # Up to 0.5.0, positions had bare names and no owners. Applications may read those, but not change them.
+        if sql != library_sql.FEED_FIND or params[0].startswith(library_sql.FEED_LOCKS):
+            _check_subscription(params[0], application)
     elif _is_decision_insert(statement):
         # The first value of each inserted row is the decision's id.
         _check_decisions(params[:: len(library_sql.DECISION_COLUMNS)], application)
@@ -227,12 +233,20 @@ def _check_decisions(decision_ids: list[Any], application: Certificate) -> None:
         raise Forbidden("an application may change only its own decisions; nothing happened")
 
 
-def _lock_right(name: Any) -> str:
-    """Returns the right that the lock with this name needs. Raises Forbidden for the store's own locks."""
+def _check_subscription(name: str, application: Certificate) -> None:
+    if not name.startswith(library_sql.feed_prefix(application.user)):
+        raise Forbidden("an application may use only its own subscriptions; nothing happened")
+
+
+def _lock_right(name: Any, application: Certificate) -> str:
+    """Returns the right that the lock with this name needs. Raises Forbidden for the store's own locks, and for those
+    of other users' subscriptions.
+    """
     if isinstance(name, str):
         if not name.startswith(library_sql.OWN_LOCKS):
             return LOCKS
         if name.startswith(library_sql.FEED_LOCKS):
+            _check_subscription(name, application)
             return FEEDS
         if name.startswith(library_sql.MAP_LOCKS):
             return MAPREDUCE

@@ -12,12 +12,14 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
+from urllib.parse import quote
 
+from txstore.atomic.decisions import user
 from txstore.client import Cluster, Lock
 from txstore.client.blocking import read_feed
 from txstore.conf import get_cluster, library_cluster
-from txstore.errors import LockLost, StoreError, TxnOutcome
+from txstore.errors import BadRequest, LockLost, StoreError, TxnOutcome
 from txstore.protocol import library_sql
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
@@ -31,11 +33,23 @@ MAX_PAUSE_S = 30.0
 logger = logging.getLogger("txstore.feeds")
 
 
+class _Keys(NamedTuple):
+    """The two names under which a subscription's position is saved. Both include the application's user number.
+
+    `by_namespace` also names the lock, and finds the position after the database was renamed. `by_name` finds it after
+    another database has taken the name, so that the subscription fails instead of silently beginning anew.
+    """
+
+    by_namespace: str
+    by_name: str
+
+
 @dataclass(frozen=True)
 class Subscription:
     """A named consumer of one table's change feed, whose position is saved in the store.
 
-    - `name`: the name under which the position is saved. Of all processes with the same name, one delivers at a time.
+    - `name`: the name under which the position is saved. Each application has its own names in each database. Of all
+      processes that run the same subscription, one delivers at a time.
     - `table`: the table whose changes it follows.
     - `database`: the database of that table, or "" for the one that Django's settings name.
 
@@ -59,8 +73,9 @@ class Subscription:
         """
         while True:
             try:
-                with self._lock(blocking=True) as lock:
-                    self._follow(lock, deliver)
+                keys = self._keys()
+                with self._lock(keys, blocking=True) as lock:
+                    self._follow(keys, lock, deliver)
             except StoreError as error:
                 if not (
                     error.info.retryable or error.info.outcome == TxnOutcome.UNKNOWN or isinstance(error, LockLost)
@@ -75,21 +90,29 @@ class Subscription:
         `after` is a position or a time, as in `Cluster.changes`, or "" for the present. Raises `LockNotAvailable` while
         a process runs the subscription.
         """
-        with self._lock(blocking=False) as lock:
+        keys = self._keys()
+        with self._lock(keys, blocking=False) as lock:
             self._create_table()
             # With an `until` in the past, the page has no changes, and gives only the position.
-            return self._save(lock, self._source().changes(self.table, after, limit=1, until=1).position)
+            return self._save(keys, lock, self._source().changes(self.table, after, limit=1, until=1).position)
 
     def _source(self) -> Cluster:
         """Returns the client for the table's database."""
         return get_cluster().in_database(self.database) if self.database else get_cluster()
 
-    def _lock(self, blocking: bool) -> Lock:
-        return library_cluster().lock(library_sql.FEED_LOCKS + self.name, TTL_S, blocking=blocking)
+    def _keys(self) -> _Keys:
+        database = self._source().database
+        prefix = library_sql.feed_prefix(user(library_cluster()))
+        for found in library_cluster().databases(database):
+            return _Keys(f"{prefix}{found.namespace}:{self.name}", f"{prefix}{quote(database)}:{self.name}")
+        raise BadRequest(f'database "{database}" does not exist', sqlstate="3D000")
 
-    def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
+    def _lock(self, keys: _Keys, blocking: bool) -> Lock:
+        return library_cluster().lock(keys.by_namespace, TTL_S, blocking=blocking)
+
+    def _follow(self, keys: _Keys, lock: Lock, deliver: Callable[[Changes], None]) -> None:
         """Delivers the pages from the saved position on. It returns only when the lock is lost."""
-        position = self._saved_position(lock)
+        position = self._saved_position(keys, lock)
         delivered_at = time.monotonic()
         logger.info("The feed %s follows %s from %s.", self.name, self.table, position)
         for page in read_feed(self._source, self.table, position, retries=False):
@@ -98,7 +121,7 @@ class Subscription:
             if page.changes or time.monotonic() > delivered_at + RESOLVED_EVERY_S:
                 if not self._deliver(lock, deliver, page):
                     return
-                self._save(lock, page.position)
+                self._save(keys, lock, page.position)
                 delivered_at = time.monotonic()
 
     def _deliver(self, lock: Lock, deliver: Callable[[Changes], None], page: Changes) -> bool:
@@ -116,22 +139,22 @@ class Subscription:
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return False
 
-    def _saved_position(self, lock: Lock) -> str:
+    def _saved_position(self, keys: _Keys, lock: Lock) -> str:
         """Returns the saved position. For a new subscription, it first saves that of the present."""
         self._create_table()
-        for (position,) in library_cluster().query(library_sql.FEED_FIND, [self.name]):
-            return str(position)
+        # Up to 0.5.0, the key was the bare name. Such a row does not tell whose it is, so no upgrade can convert it.
+        for key in (*keys, self.name):
+            for (position,) in library_cluster().query(library_sql.FEED_FIND, [key]):
+                return str(position)
         # As in `move_to`, the timestamp 1 lies so far in the past that the page gives only the position.
-        return self._save(lock, self._source().changes(self.table, until=1).position)
+        return self._save(keys, lock, self._source().changes(self.table, until=1).position)
 
     def _create_table(self) -> None:
         library_cluster().submit(Request([Statement(library_sql.FEED_CREATE, is_internal=True)]))
 
-    def _save(self, lock: Lock, position: str) -> str:
+    def _save(self, keys: _Keys, lock: Lock, position: str) -> str:
         """Saves and returns the position. Raises LockLost if another process may have taken over."""
-        statements = [
-            Statement(library_sql.FEED_DELETE, [self.name], is_internal=True),
-            Statement(library_sql.FEED_INSERT, [self.name, position], is_internal=True),
-        ]
+        statements = [Statement(library_sql.FEED_DELETE, [key], is_internal=True) for key in keys]
+        statements += [Statement(library_sql.FEED_INSERT, [key, position], is_internal=True) for key in keys]
         library_cluster().submit(Request(statements), fence=lock)
         return position

@@ -51,6 +51,12 @@ FEED_FIND = "SELECT position FROM txstore_feeds WHERE name = $1"
 FEED_DELETE = "DELETE FROM txstore_feeds WHERE name = $1"
 FEED_INSERT = "INSERT INTO txstore_feeds VALUES ($1, $2)"
 
+
+def feed_prefix(user: int) -> str:
+    """Returns how the names of this user's subscriptions begin, both as locks and in `txstore_feeds`."""
+    return f"{FEED_LOCKS}{user}:"
+
+
 # -- MapReduce, for txstore/mapreduce/table.py
 
 # A row is one task: the part of a job on one shard. Only a task without a result or an error can change.

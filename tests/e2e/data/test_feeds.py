@@ -18,6 +18,7 @@ from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -29,10 +30,12 @@ from tests.support.rest import ApiClient, http_client
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, aio
-from txstore.errors import BadRequest, NotFound, SnapshotTooOld, StoreError
+from txstore.errors import BadRequest, Forbidden, NotFound, SnapshotTooOld, StoreError
 from txstore.feeds import changed, subscription
 from txstore.protocol import library_sql
+from txstore.protocol.applications import DEFAULT_RIGHTS
 from txstore.protocol.feed import Changes
+from txstore.protocol.requests import Request, Statement
 from txstore.server.config.data_dir import DataDir
 
 ITEMS = "(id INT PRIMARY KEY, n BIGINT)"
@@ -312,7 +315,7 @@ def test_a_subscription_repeats_its_page_after_losing_its_lock_and_ends_with_its
     def deliver(page: Changes) -> None:
         delivered.extend(change.after["id"] for change in page.changes)
         if delivered == [1]:
-            cluster.execute("DELETE FROM txstore_locks WHERE name = $1", [f"{library_sql.FEED_LOCKS}robbed"])
+            cluster.execute("DELETE FROM txstore_locks WHERE name LIKE $1", [f"{library_sql.FEED_LOCKS}%robbed"])
         elif page.changes:
             cluster.execute(f"DROP TABLE {table}")
 
@@ -321,6 +324,70 @@ def test_a_subscription_repeats_its_page_after_losing_its_lock_and_ends_with_its
     with pytest.raises(NotFound):
         feed.run(deliver)
     assert delivered == [1, 1]
+
+
+def first_ids(client: Cluster, feed: subscription.Subscription) -> list[int]:
+    """Runs the subscription with this client until its first page, whose position is not saved."""
+
+    def deliver(page: Changes) -> None:
+        raise SystemExit([change.after["id"] for change in page.changes])
+
+    with subscribing_with(client), pytest.raises(SystemExit) as stopped:
+        feed.run(deliver)
+    return stopped.value.args[0]
+
+
+def subscribing_with(client: Cluster) -> Any:
+    return patch.multiple(subscription, get_cluster=lambda: client, library_cluster=lambda: client)
+
+
+def test_each_database_has_its_own_subscriptions_which_follow_it_when_it_is_renamed(cluster: Cluster) -> None:
+    for id, database in enumerate(("east", "west")):
+        cluster.execute(f"CREATE DATABASE {database}")
+        cluster.in_database(database).execute(f"CREATE TABLE products {ITEMS}")
+        with subscribing_with(cluster):
+            subscription.Subscription("search", "products", database).move_to("")
+        cluster.in_database(database).execute("INSERT INTO products VALUES ($1)", [id])
+    cluster.execute("ALTER DATABASE west RENAME TO north")
+    assert first_ids(cluster, subscription.Subscription("search", "products", "east")) == [0]
+    assert first_ids(cluster, subscription.Subscription("search", "products", "north")) == [1]
+    # A feed must not silently begin anew in a database that has replaced its own.
+    cluster.execute("CREATE DATABASE west")
+    cluster.in_database("west").execute(f"CREATE TABLE products {ITEMS}")
+    with pytest.raises(SnapshotTooOld):
+        first_ids(cluster, subscription.Subscription("search", "products", "west"))
+
+
+def test_an_application_has_its_own_subscriptions_and_goes_on_from_a_position_of_0_5_0(
+    server: SqlServer, cluster: Cluster
+) -> None:
+    table, start = create(cluster)
+    old_position = cluster.changes(table, start, until=1).position
+    cluster.submit(Request([Statement(library_sql.FEED_CREATE, is_internal=True)]))
+    cluster.submit(Request([Statement(library_sql.FEED_INSERT, ["index", old_position], is_internal=True)]))
+    write(cluster, f"INSERT INTO {table} VALUES (1)")
+    feed = subscription.Subscription("index", table)
+    shop, other = (
+        Cluster.connect(server.cluster.addresses[1], secret=secret, timeout=TIMEOUT_S)
+        for secret in (server.cluster.application(name, *DEFAULT_RIGHTS) for name in ("shop", "other"))
+    )
+    with shop, other:
+        with subscribing_with(other):
+            feed.move_to("")
+        write(cluster, f"INSERT INTO {table} VALUES (2)")
+        assert (first_ids(shop, feed), first_ids(other, feed)) == ([1, 2], [2])
+        names = [name for (name,) in cluster.query("SELECT name FROM txstore_feeds WHERE name LIKE '%index'")]
+        assert len(names) > 1
+        for name in names:
+            with pytest.raises(Forbidden):
+                shop.execute(library_sql.FEED_DELETE, [name])
+            with pytest.raises(Forbidden):
+                shop.execute(library_sql.FEED_INSERT, [name, old_position])
+        for name in set(names) - {"index"}:
+            with pytest.raises(Forbidden):
+                shop.query(library_sql.FEED_FIND, [name])
+            with pytest.raises(Forbidden):
+                shop.take_lease(name, 10)
 
 
 @contextlib.contextmanager
