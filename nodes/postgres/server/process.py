@@ -2,7 +2,7 @@
 
 The server has nothing that must survive, so it always starts from a fresh copy of a template, in the directory for
 temporary files. It listens only on a Unix socket there. PostgreSQL refuses to run as root, so under root it runs as
-`nobody`. confinement.py keeps it from the node's files and from the network.
+`nobody`, in a group of its own. confinement.py keeps it from the node's files and from the network.
 
 *Invariant*: the server ends with the process that keeps it, and its directory is deleted then or at the next start.
 """
@@ -48,6 +48,9 @@ SETUP_VARIABLES = {
 }
 MAX_MEMORY_BYTES = 1 << 30  # for each of the server's processes
 FIRST_OBJECT_IDS = range(10_000_000, 50_000_000)  # a server begins with one of these, well below the ids of roles
+# Under root, only this group can enter the server's directory, or its processes in /proc. That keeps out the other
+# daemons of `nobody`, which a password would not, because they own pg_hba.conf. Debian and systemd assign it to no one.
+GROUP_ID = 65_529
 RESTART_DELAY_S = 0.5  # the least time between two starts
 START_TIMEOUT_S = 120.0
 READY_MESSAGE = "ready to accept connections"
@@ -123,7 +126,8 @@ class PostgresServer:
         _shared_directory()
         self.socket_dir.mkdir(0o700, exist_ok=True)
         if self._user is not None:
-            os.chown(self.socket_dir, self._user.pw_uid, self._user.pw_gid)
+            os.chown(self.socket_dir, 0, GROUP_ID)
+            self.socket_dir.chmod(0o770)
         lock = os.open(self.socket_dir, os.O_RDONLY)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -235,7 +239,7 @@ class PostgresServer:
         """
         if self._user is not None:
             os.setgroups([])
-            os.setgid(self._user.pw_gid)
+            os.setgid(GROUP_ID)
             os.setuid(self._user.pw_uid)
         resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))

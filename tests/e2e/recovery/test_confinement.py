@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import pwd
 import subprocess
 import sys
 import tempfile
@@ -14,6 +15,7 @@ import psycopg
 import pytest
 
 from nodes.postgres.client.connection import SUPERUSER
+from nodes.postgres.server.installation import installation
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.node_processes import directory_of
 from tests.support.waiting import eventually
@@ -76,7 +78,7 @@ def local_cluster() -> Iterator[LocalCluster]:
     ):
         eventually(lambda: client.status()["nodes"][0]["postgres"])
         for path in [Path(folder), *Path(folder).rglob("*")]:
-            os.chown(path, directory_of(cluster).stat().st_uid, -1)
+            os.chown(path, (directory_of(cluster) / ".s.PGSQL.5432").stat().st_uid, -1)
         yield cluster
 
 
@@ -85,6 +87,21 @@ def superuser(local_cluster: LocalCluster) -> Iterator[psycopg.Connection[Any]]:
     host = str(directory_of(local_cluster))
     with psycopg.connect(host=host, port=5432, user=SUPERUSER, dbname="template1", autocommit=True) as connection:
         yield connection
+
+
+@pytest.mark.system
+def test_another_process_of_the_servers_user_reaches_neither_its_socket_nor_its_files(local_cluster, superuser):
+    """Root's nodes run the server as `nobody`, whom other daemons use too."""
+    nobody = pwd.getpwnam("nobody")
+    directory = directory_of(local_cluster)
+    (data,) = directory.glob("data*")
+    log_in = [installation() / "psql", "-h", directory, "-p5432", "-U", SUPERUSER, "-c", "SELECT 1", "template1"]
+    through_process = f"/proc/{superuser.info.backend_pid}/cwd/pg_hba.conf"
+    for command in (log_in, ["cat", data / "pg_hba.conf"], ["cat", through_process]):
+        result = subprocess.run(
+            command, user=nobody.pw_uid, group=nobody.pw_gid, extra_groups=[], env={}, cwd="/", capture_output=True
+        )
+        assert b"Permission denied" in result.stderr, command
 
 
 @needs_landlock
