@@ -306,8 +306,6 @@ class OneShotRequest:
         request = self.request
         newest_ts = self._gateway.attempts.newest_ts
         reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
-        if request.conditions and self.bounds[0].kind == PlanKind.DDL:
-            raise NotSupported("a schema change with a fence")
         if request.session_token > newest_ts:
             message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
             raise BadRequest(f"{message}: it is not a token of this cluster", sqlstate="22023")

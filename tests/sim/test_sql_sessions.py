@@ -324,6 +324,19 @@ def test_a_session_ends_when_it_loses_an_advisory_lock() -> None:
         assert b"an advisory lock is lost" in session.received
 
 
+@pytest.mark.parametrize("sql", ["TRUNCATE t", "DROP TABLE t", "CREATE INDEX CONCURRENTLY ON t (n)"])
+def test_an_advisory_lock_fences_a_schema_change_outside_a_transaction(sql: str) -> None:
+    with lockstep(*SETUP, "GRANT CREATE ON SCHEMA public TO staff", "ALTER TABLE t OWNER TO staff") as cluster:
+        session = SimServer(cluster, 1).connect()
+        successor = SimServer(cluster, 2).connect()
+        session.run("SELECT pg_advisory_lock(1)")
+        Client(cluster, 1).rounds("DELETE FROM txstore_locks")
+        successor.run("SELECT pg_advisory_lock(1)")
+        assert session.run(sql) == ["55000"]
+        assert successor.run("SELECT count(*) FROM t") == only(8)
+        assert successor.run(sql)[0].startswith(sql.split()[0])
+
+
 def test_a_listener_ends_when_notifications_may_be_lost() -> None:
     with two_sessions() as (cluster, listener, sender):
         listener.run("LISTEN news")

@@ -8,8 +8,7 @@ not used is released (docs/decisions/023-the-session-travels-with-the-statement.
 A named lock is a lease, which the session renews in the background, and can lose. So a write is *fenced*: it commits
 only on the condition that the leases still hold.
 
-*Invariant*: a write is fenced by the advisory locks that its session held when it wrote. DDL in autocommit is the one
-exception, and has no fence.
+*Invariant*: a write is fenced by the advisory locks that its session held when it wrote.
 """
 
 from __future__ import annotations

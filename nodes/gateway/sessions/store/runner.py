@@ -255,8 +255,7 @@ class SessionRunner:
     async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
         """Sends a one-shot request that commits, with the session's idempotency key and its advisory locks' fence."""
         is_ddl = commands[0].kind == CommandKind.DDL
-        conditions = [] if is_ddl else self._locks.fence
-        request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=conditions)
+        request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=self._locks.fence)
         reply = await self._transactions.submit(request, commands)
         self._on_committed(reply)
         # DDL returns no rows, so it does not matter if its results were lost.
