@@ -135,11 +135,13 @@ def notification(sender: int, channel: str, payload: str) -> bytes:
 
 
 def notification_in(encoding: Encoding, message: bytes) -> bytes:
-    """Converts a message that `notification` has returned to a client's encoding."""
+    """Converts a message that `notification` has returned to a client's encoding. Raises BadRequest if that lacks a
+    character.
+    """
     if encoding.is_unicode:
         return message
     # After five bytes of header come four for the sender, and then the two texts.
-    return framed(b"A", message[5:9] + message[9:].decode().encode(encoding.codec, "replace"))
+    return framed(b"A", message[5:9] + encoding.encode(message[9:].decode()))
 
 
 def parameter_description(oids: Sequence[int]) -> bytes:
@@ -147,7 +149,9 @@ def parameter_description(oids: Sequence[int]) -> bytes:
 
 
 def row_description(columns: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
-    """Returns RowDescription, or NoData for a statement that returns no rows."""
+    """Returns RowDescription, or NoData for a statement that returns no rows. Raises BadRequest if the encoding lacks a
+    character of a name.
+    """
     if columns is None:
         return NO_DATA
     fields = [_field(column, formats[index], encoding) for index, column in enumerate(columns)]
@@ -160,7 +164,7 @@ def _field(column: Column, format: int, encoding: Encoding) -> bytes:
     oid = types.oid_of(column)
     # The two zeros say that the column belongs to no table. A size of -1 means a variable length.
     details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
-    return strings(column.name, encoding=encoding) + details
+    return encoding.encode(column.name) + b"\0" + details
 
 
 def cells(values: Sequence[bytes | None]) -> bytes:

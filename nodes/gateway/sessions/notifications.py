@@ -443,7 +443,17 @@ class SessionNotifications:
             # The session may have stopped listening on a channel since these were queued.
             matching = [message.data for message in self._take_queued() if message.channel in self._since]
             encoding = self._settings.encoding
-            self._channel.send_now(b"".join([messages.notification_in(encoding, data) for data in matching]))
+            converted: list[bytes] = []
+            failure: FatalError | None = None
+            for data in matching:
+                try:
+                    converted.append(messages.notification_in(encoding, data))
+                except StoreError as error:  # as in PostgreSQL, a listener that would miss one is disconnected
+                    failure = FatalError(str(error), error.info.sqlstate)
+                    break
+            self._channel.send_now(b"".join(converted))
+            if failure is not None:
+                self.end(failure)
 
     def _take_queued(self) -> list[EncodedNotification]:
         queue = self._queue

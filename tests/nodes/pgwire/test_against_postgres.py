@@ -15,6 +15,7 @@ from nodes.pgwire.messages import framed, strings
 from tests.nodes.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import sampled
+from tests.support.waiting import TIMEOUT_S
 
 ConnectionPair = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
 
@@ -283,6 +284,29 @@ def test_a_write_is_undone_if_the_encoding_cannot_show_its_result(both: Connecti
             with pytest.raises(psycopg.errors.UntranslatableCharacter):
                 connection.execute(f"UPDATE t SET v = chr({'%s' if params else 0x20AC}) RETURNING v", params)
         assert connection.execute(ALL).fetchall() == [(1, "a"), (2, "b"), (3, None)]
+
+
+def test_the_name_of_a_column_that_the_encoding_cannot_show_is_an_error(both: ConnectionPair) -> None:
+    for connection in both:
+        connection.execute("SET client_encoding = latin1")
+        for params in (None, [1]):
+            sql = f'DELETE FROM t WHERE id = {"%s" if params else 1} RETURNING id AS U&"\\20AC"'
+            with pytest.raises(psycopg.errors.UntranslatableCharacter):
+                connection.execute(sql, params)
+        assert connection.execute(ALL).fetchall() == [(1, "a"), (2, "b"), (3, None)]
+
+
+def test_a_notification_that_the_encoding_cannot_show_ends_its_listener(both: ConnectionPair) -> None:
+    for sender in both:
+        with psycopg.connect(sender.info.dsn, password=sender.info.password, autocommit=True) as listener:
+            listener.execute("SET client_encoding = latin1; LISTEN news")
+            notices = list[tuple[str | None, str | None]]()
+            listener.add_notice_handler(lambda notice, to=notices: to.append((notice.severity, notice.sqlstate)))
+            sender.execute("SELECT pg_notify('news', chr(233)), pg_notify('news', chr(8364))")
+            payloads = list[str]()
+            with pytest.raises(psycopg.OperationalError):
+                payloads.extend(each.payload for each in listener.notifies(timeout=TIMEOUT_S, stop_after=2))
+            assert (payloads, notices) == (["\u00e9"], [("FATAL", "22P05")])
 
 
 def test_computed_times_beyond_the_stored_years_have_a_binary_form(both: ConnectionPair) -> None:
