@@ -31,23 +31,26 @@ def _two_hosts(settings, tmp_path, cluster) -> None:
     data_dir.programs_file.write_bytes(msgspec.json.encode([state]))
 
 
-def log_in(client: Client, group: str) -> None:
+def log_in(client: Client, *groups: str) -> None:
     user = User.objects.create_user("alice", is_staff=True)
-    user.groups.add(Group.objects.get(name=group))
+    user.groups.add(*Group.objects.filter(name__in=groups))
     client.force_login(user)
 
 
-def test_staff_see_programs_and_silent_hosts_but_no_logs(client: Client) -> None:
-    log_in(client, "writers")
+@pytest.mark.parametrize("group", ["writers", "operators"])
+def test_staff_see_programs_and_silent_hosts_but_no_logs(client: Client, group: str) -> None:
+    log_in(client, group)
     for path in (PAGE, f"{PAGE}live/"):
         text = client.get(path).text
         assert "2; the last one was ended by SIGKILL" in text
         assert "The agent at 127.0.0.1:1 does not answer" in text
+        assert f"{PAGE}1/sql/" not in text
     assert client.get(f"{PAGE}1/sql/").status_code == 403
 
 
-def test_an_operator_sees_the_end_of_a_log_and_no_other_file(client: Client) -> None:
-    log_in(client, "operators")
+def test_an_operator_of_all_databases_sees_the_end_of_a_log_and_no_other_file(client: Client) -> None:
+    log_in(client, "operators", "writers")
+    assert f"{PAGE}1/sql/" in client.get(PAGE).text
     text = client.get(f"{PAGE}1/sql/").text
     assert "&lt;b&gt;newest" in text
     assert "forgotten" not in text

@@ -1,4 +1,8 @@
-"""Shows all hosts with their programs. Logs can quote rows and names, so only operators who may read see them."""
+"""Shows all hosts with their programs.
+
+An exception in a log can quote a row of any database, even of a dropped one. So only operators who are also writers see
+the logs: those may connect to all databases, and checking that needs no majority.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from django.urls import path
 from monitoring.pages.views import render_page, staff_fragment, staff_page
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.hosts import reports
-from txstore.server.models import OPERATE, READ
+from txstore.server.models import OPERATE, READ, WRITE
 
 
 def _context() -> dict[str, object]:
@@ -31,7 +35,7 @@ def index_live(request: HttpRequest) -> HttpResponse:
 @staff_page
 def log(request: HttpRequest, node: int, program: str) -> HttpResponse:
     """Shows the end of a program's log on the host whose first node is `node`. The node 0 stands for this machine."""
-    if not request.user.has_perms((READ, OPERATE)):
+    if not request.user.has_perms((READ, WRITE, OPERATE)):
         raise PermissionDenied
     hosts = {0: None} | {host.node: host for host in settings.DATA_DIR.hosts()}
     if node not in hosts:
