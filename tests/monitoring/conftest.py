@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from tests.support.statuses import reset_caches, status
-from txstore.protocol.visibility import EVERYTHING, Visibility
 
 _responses: dict[str, Any] = {}
 
@@ -20,9 +19,6 @@ class FakeCluster:
 
     def status(self, wide: bool, timeout: float) -> Any:
         return self._answer("status")
-
-    def visibility(self, timeout: float) -> Visibility:
-        return EVERYTHING
 
     def metrics(self, timeout: float) -> list[Any]:
         return []

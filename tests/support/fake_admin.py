@@ -8,6 +8,7 @@ import pytest
 
 from txstore.protocol import ids
 from txstore.protocol.requests import StatementText, Trace, TraceStep, TxnStatus, TxnSummary, TxnSummaryPage
+from txstore.protocol.visibility import EVERYTHING, Visibility
 
 TXN = ids.to_text(ids.new_txn_id(7 << 16, 2, 1, 1, "c1", b"abc"))
 OTHER = ids.to_text(ids.new_txn_id(7 << 16, 1, 1, 9, "c1", b"abc"))
@@ -27,6 +28,9 @@ class FakeCluster:
 
     def on_behalf_of(self, user: int) -> FakeCluster:
         return self
+
+    def visibility(self, timeout: float) -> Visibility:
+        return EVERYTHING
 
     def status(self, wide: bool = True, timeout: float | None = None) -> Any:
         return self._respond("status", wide)
