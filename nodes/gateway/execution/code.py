@@ -471,7 +471,9 @@ class CodeExecutor(ExternalExecutor):
         self._known = self._discovery.known
         must_draw_again = self._keep_readings_before(run, with_rows)
         must_draw_again |= run.has_unrepeatable_values and bool(self._plan.scans)
-        if any(fetched is None or fetched.packed for fetched in await self._add_rows(run.result.dependent_reads)):
+        has_gone_astray = run.may_have_secret_keys and (self._has_new_rows or not run.is_complete)
+        dependent_reads = [] if has_gone_astray and self._discovery.reads_whole_tables else run.result.dependent_reads
+        if any(fetched is None or fetched.packed for fetched in await self._add_rows(dependent_reads)):
             self._clock_readings = self._clock_readings[: run.readings_before_writes]
         for id in run.result.needed_tables:
             self._require_range_locks()

@@ -53,7 +53,7 @@ from nodes.sql import routines, sequences, tree
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.nested import Executions, Lookup, NestedPlanner, is_read_whole
+from nodes.sql.gather.nested import Executions, Lookup, NestedPlanner, is_read_whole, writes_in
 from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
@@ -116,7 +116,7 @@ class Discovery(msgspec.Struct, array_like=True):
     # None until the code may have to catch such an error.
     lock_errors: dict[int, str] | None = None
     is_guarded: bool = False  # see withholding.py
-    open_writes: dict[str, set[str]] = {}  # by the table's name, the events such as INSERT that stop no guarded run
+    passed_writes: dict[str, list[str]] = {}  # by the table's name, the digests of the writes that have stopped a run
     closed_lookups: dict[bytes, list[Lookup]] = {}  # see `NestedPlanner`; they are read if their hash is `known`
     has_previews: bool = False  # some rows are not locked yet, so the run asks again for those that conflict
     stops: int = 0  # the number of runs that have met a closed table or a gate
@@ -124,6 +124,13 @@ class Discovery(msgspec.Struct, array_like=True):
     def open_tables(self, plan: GatherPlan) -> set[str]:
         """Returns the names of the tables that are read whole, so that a guarded run may scan them."""
         return {stored.table.name for at, stored in enumerate(plan.tables) if is_read_whole(at, self.known)}
+
+    def passes_all_writes(self, table: str) -> bool:
+        """Returns whether so many writes of the table with this name have stopped a run that no further one does."""
+        return len(self.passed_writes.get(table, ())) >= withholding.MAX_STOPS
+
+    def exact_references(self, plan: GatherPlan) -> list[ForeignKeyRef]:
+        return [reference for reference in plan.references if reference.key.name in self.exact_keys]
 
     def read_lookups(self) -> list[Lookup]:
         """Returns the lookups in closed tables whose rows the run has."""
@@ -460,25 +467,23 @@ class _Run(Evaluation):
         # PostgreSQL checks a foreign key with ONLY, which passes any gate. It may then miss a child. If it misses a
         # parent, its error ends the run, unless a handler catches that.
         catches = any(routines.may_catch_violations(database.entries, script) for script in self._texts())
-        names = guard.tables
-        for reference in [reference for reference in plan.references if reference.key.name in discovery.exact_keys]:
-            child = plan.tables[reference.child].table
-            parent = plan.tables[reference.parent].table
-            if child.name in names or parent.name in names:
-                names |= {child.name, parent.name}
+        exact_keys = discovery.exact_references(plan)
+        for reference in exact_keys:
             if reference.parent in plan.written:
-                gates.pop(child.name, None)
+                gates.pop(plan.tables[reference.child].table.name, None)
             if catches:
-                gates.pop(parent.name, None)
-        names = names & self._ids.keys()
-        closed = names - discovery.open_tables(plan)
-        closing = {self._ids[name]: gates.get(name) for name in closed}
-        guard.partly_read = {
-            self._ids[stored.table.name]: stored for stored in plan.tables if stored.table.name in closed
+                gates.pop(plan.tables[reference.parent].table.name, None)
+        names = guard.with_related(exact_keys) & self._ids.keys()
+        closing = {self._ids[name]: gates.get(name) for name in names - discovery.open_tables(plan)}
+        writes = {
+            self._ids[name]: discovery.passed_writes.get(name, [])
+            for name in names
+            if not discovery.passes_all_writes(name)
         }
-        open_writes = {self._ids[name]: discovery.open_writes.get(name, set()) for name in names}
         if names:
-            guard.closed_ids = self._aside(guard.close(closing, open_writes))[0][0].split()
+            database.count_dead_entries(len(closing) + 2 * len(writes) + 10 * len(gates))
+            ((ids,),) = self._aside(f"CALL txstore_close_tables({as_json(closing)}, {as_json(writes)}, NULL)")
+            guard.closed_ids = ids.split()
 
     # -- after the statement
 
@@ -658,14 +663,16 @@ class _Dependencies:
         readings_before = list(self._recorder.readings_before.values())
         for (statement, executions), readings in zip(statements, readings_before, strict=False):
             planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
-        if stops:
-            self._pass_stop(statements[-1][0], readings_before[stops[0]])
+        if stops and not self._may_open_by_keys():
+            planner.add_scans(statements[-1][0], None, readings_before[stops[0]])
+        has_stopped_at_write = self._pass_stopped_write([statement for statement, _ in statements])
+        discovery.stops += bool(stops)
         planner.finish()
         discovery.closed_lookups = discovery.closed_lookups | planner.closed_lookups
         self._add_sequences(locked_ids)
         withholding_keys = {ref.key.name for ref in _immediate_keys(planner.plan, discovery) if self._may_withhold(ref)}
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
-        if discovery.is_guarded:
+        if discovery.is_guarded or discovery.reads_whole_tables:
             discovery.exact_keys |= withholding_keys
         outcome.withholding_keys = withholding_keys - discovery.exact_keys
         discovery.is_replayed = self._recorder.changes_schema
@@ -678,7 +685,7 @@ class _Dependencies:
         outcome.readings_before_tables = min(readings_before, default=None)
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
         outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
-        outcome.has_met_closed_table = bool(stops)
+        outcome.has_met_closed_table = bool(stops) or has_stopped_at_write
         outcome.may_have_secret_keys = self._guard.has_withheld_rows and not discovery.is_guarded
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
@@ -796,23 +803,28 @@ class _Dependencies:
             return set()
         ids = {id for statement in statements for id in withholding.scanned_ids(statement)}
         scanned = filter(None, map(database.entry_of, ids))
-        return ({table.name for table in scanned} & self._guard.tables) - discovery.open_tables(self._plan)
+        closable = self._guard.with_related(discovery.exact_references(self._plan))
+        return ({table.name for table in scanned} & closable) - discovery.open_tables(self._plan)
 
-    def _pass_stop(self, statement: Node, clock_readings: int) -> None:
-        """Adds what the next run needs in order to pass the statement at which this one has stopped."""
-        planner = self._planner
-        discovery = self._discovery
-        if self._guard.stops_scan(statement):
-            if not self._may_open_by_keys():
-                planner.add_scans(statement, None, clock_readings)
-            discovery.stops += 1
-        positions = {stored.table.name: at for at, stored in enumerate(planner.plan.tables)}
-        for id, write in self._guard.stopped_writes(statement):
-            if table := self._database.entry_of(id):
-                events = withholding.events_of(write) | discovery.open_writes.get(table.name, set())
-                discovery.open_writes = discovery.open_writes | {table.name: events}
-                if withholding.may_be_duplicate(self._database, planner.plan.tables[positions[table.name]], write):
-                    planner.add_table(positions[table.name], clock_readings)
+    def _pass_stopped_write(self, statements: list[Node]) -> bool:
+        """Adds what the next run needs in order to pass the write at which this one has stopped. Returns whether there
+        is one, and all `statements` up to it are permitted.
+        """
+        recorder = self._recorder
+        if recorder.stopped_write is None or len(statements) < len(recorder.plans):
+            return False
+        id, digest = recorder.stopped_write
+        if (table := self._database.entry_of(id)) is None:
+            return False
+        passed = self._discovery.passed_writes
+        self._discovery.passed_writes = passed | {table.name: [*passed.get(table.name, []), digest]}
+        tables = self._planner.plan.tables
+        at = [stored.table.name for stored in tables].index(table.name)
+        writes = [write for statement in statements for target, write in writes_in(statement) if target == id]
+        may_collide = any(withholding.may_be_duplicate(self._database, tables[at], write) for write in writes)
+        if may_collide or self._discovery.passes_all_writes(table.name):
+            self._planner.add_table(at, max(recorder.readings_before.values()))
+        return True
 
     def _may_open_by_keys(self) -> bool:
         """Returns whether the run has found new keys, which may let the next one pass where this one has stopped."""
@@ -881,10 +893,13 @@ class _Dependencies:
 
     def _may_withhold(self, reference: ForeignKeyRef) -> bool:
         """Returns whether the error of this foreign key may be all that keeps withheld rows from the caller."""
-        if not self._guard.has_withheld_rows or not self._planner.may_violate(reference):
+        if not self._guard.has_withheld_rows:
             return False
         written = self._planner.operations.keys() & {reference.child, reference.parent}
-        return any(self._planner.plan.tables[at].table.name in self._guard.tables for at in written)
+        names = {self._planner.plan.tables[at].table.name for at in written} & self._guard.tables
+        return bool(names) and (
+            self._planner.may_violate(reference) or any(map(self._discovery.passes_all_writes, names))
+        )
 
     def _add_conflicts(self, versions: dict[int, list[loader.FetchedRow]] | None, before: list[Result]) -> None:
         """Adds reads for the rows that a unique index or an exact foreign key would find, because no plan shows these.
@@ -910,9 +925,7 @@ class _Dependencies:
                 version.row for version in new if rows.key_of(stored.table, version.row) not in keys
             ]
             reads += changes.conflict_reads(context, plan, stored, deltas)
-        for reference in [
-            ref for ref in plan.references if ref.key.name in self._discovery.exact_keys and result.error
-        ]:
+        for reference in self._discovery.exact_references(plan) if result.error else ():
             child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
             wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}
             reads.append(parent.find(context, [key for key in wanted if None not in key]))

@@ -41,6 +41,7 @@ _VERSION = "TX002"  # see setup/40-routines.sql
 _EVENT = "TX004"  # see setup/40-routines.sql
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
+_STOPPED_WRITE = "TX011"  # see setup/42-probes.sql
 
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -88,6 +89,7 @@ class Recorder(Sandbox):
         # stack, because planning may call a function, whose own plans are then reported first.
         self._planning: dict[int, tuple[str, int]] = {}
         self.table_lock: TableLockRequest | None = None  # the first one whose outcome is unknown
+        self.stopped_write: tuple[str, str] | None = None  # the id of its table, and its digest (withholding.py)
         self.functions: set[str] = set()
         self.physical: set[str] = set()
         self.versions: list[tuple[str, str]] | None = []
@@ -176,6 +178,8 @@ class Recorder(Sandbox):
             self._planning[len(stack.partition("\n")[2])] = fields["message"], int(fields["more"])
         elif fields["sqlstate"] == _TABLE_LOCK and is_raised_by("txstore_lock_table", stack):
             self.table_lock = self.table_lock or msgspec.json.decode(fields["message"], type=TableLockRequest)
+        elif fields["sqlstate"] == _STOPPED_WRITE and is_raised_by("txstore_stop_write", stack):
+            self.stopped_write = self.stopped_write or (fields["message"], fields["more"])
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
         elif fields["sqlstate"] == _VERSION and self.versions is not None:

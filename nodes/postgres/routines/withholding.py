@@ -12,11 +12,10 @@ could then take them away itself.
 A table that was read by some keys stays open, but gets a *gate*: an empty and closed child table, whose CHECK excludes
 these keys. PostgreSQL leaves the gate out of a plan only if it can prove that the scan needs no other keys.
 
-A constraint can withhold a secret too, by its error. So the run also stops at the first INSERT, UPDATE or DELETE of
-each of these tables. The next run checks the foreign keys itself, and has the whole table if a key may be a duplicate.
-If only a later write of that kind may have a duplicate, PostgreSQL goes on, but nothing after it is read or locked.
+A constraint can withhold a secret too, by its error. So the run also stops once at each statement that writes one of
+these tables. The next run checks the foreign keys itself, and has the whole table if a key may be a duplicate.
 
-*Invariant*: a guarded run with withheld rows scans none of these tables unless it has the rows for that.
+*Invariant*: a guarded run with withheld rows neither scans nor writes these tables unless it has the rows for that.
 """
 
 from __future__ import annotations
@@ -27,14 +26,13 @@ from collections.abc import Container, Iterable
 from functools import cached_property
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.routines.recorder import functions_in
 from nodes.sql import routines, tree
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.nested import KeyValues, Lookup, assigned_columns, writes_in
-from nodes.sql.plan import IndexedTable
+from nodes.sql.gather.nested import KeyValues, Lookup, assigned_columns
+from nodes.sql.plan import ForeignKeyRef, IndexedTable
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
-from nodes.sql.tree import CmdType, CoercionForm, Node, OnConflictAction, RTEKind
+from nodes.sql.tree import CmdType, CoercionForm, Node, RTEKind
 from txstore.protocol.roles import ADMIN
 
 MAX_KEYS = 200  # of a gate; each planning compares its constants with all of them
@@ -45,16 +43,14 @@ _SLEEPS = {"2626", "3935", "3936"}  # the ids of pg_sleep, pg_sleep_for and pg_s
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _PASSIVE = {"TARGETENTRY", "VAR", "CONST", "AGGREF"}  # these nodes only hand on the columns of a result
 _NEW_KEY = re.compile(r"(\w+\.)?(nextval|gen_random_uuid|uuidv[47]|uuid_generate_v(1|1mc|4))")
-_EVENTS = {CmdType.CMD_INSERT: "INSERT", CmdType.CMD_UPDATE: "UPDATE", CmdType.CMD_DELETE: "DELETE"}
-_ALL_EVENTS = frozenset(_EVENTS.values())
 
 
 class Guard:
-    """Knows which tables one run must close if it is guarded, and where that has stopped it.
+    """Knows which tables one run must close if it is guarded.
 
     `reached` has the entries that the statement may use, and `with_rows` the tables of which the run has rows.
-    `has_own_code` says whether the caller has code among these entries, or sends a DO block. After `close`,
-    `closed_ids` has the ids of the closed tables and the gates.
+    `has_own_code` says whether the caller has code among these entries, or sends a DO block. The run sets `closed_ids`
+    to the ids of its closed tables and gates.
     """
 
     def __init__(
@@ -65,8 +61,6 @@ class Guard:
         self._has_own_code = has_own_code
         self.has_withheld_rows = any(_lacks_privilege(database, table, ["SELECT"]) for table in with_rows)
         self.closed_ids: list[str] = []
-        self._stopping_events: dict[str, frozenset[str]] = {}  # by the id of the table
-        self.partly_read: dict[str, IndexedTable] = {}  # by id, the tables of the plan that are closed or have a gate
 
     @cached_property
     def tables(self) -> set[str]:
@@ -82,33 +76,14 @@ class Guard:
         used = self._reached if is_dynamic else database.with_named(foreign)
         return {entry.name for entry in used if entry.kind == EntryKind.TABLE and not _is_controlled(database, entry)}
 
-    def close(self, gates: dict[str, list[KeyValues] | None], open_writes: dict[str, set[str]]) -> str:
-        """Returns the call that closes tables, and whose result is to become `closed_ids`.
-
-        `gates` maps the id of each table to close to its lookups, or to None if it gets no gate. A write to a table
-        whose id is in `open_writes` stops the run, unless its event is listed there.
-        """
-        self._stopping_events = {id: _ALL_EVENTS - events for id, events in open_writes.items()}
-        writes = {id: " OR ".join(sorted(events)) for id, events in self._stopping_events.items() if events}
-        self._database.count_dead_entries(len(gates) + 2 * len(writes) + 10 * sum(map(bool, gates.values())))
-        return f"CALL txstore_close_tables({as_json(gates)}, {as_json(writes)}, NULL)"
+    def with_related(self, keys: Iterable[ForeignKeyRef]) -> set[str]:
+        """Returns `tables`, and the other table of each of these foreign keys that has one of them."""
+        pairs = [self._database.entries.by_name[reference.key.name].depends_on[:2] for reference in keys]
+        return self.tables.union(*[pair for pair in pairs if self.tables.intersection(pair)])
 
     def stops(self, statement: Node) -> bool:
-        """Returns whether the run stops at this plan."""
-        return self.stops_scan(statement) or bool(self.stopped_writes(statement))
-
-    def stops_scan(self, statement: Node) -> bool:
         """Returns whether a plan scans a closed table or a gate."""
         return bool(self.closed_ids) and not scanned_ids(statement).isdisjoint(self.closed_ids)
-
-    def stopped_writes(self, statement: Node) -> list[tuple[str, Node]]:
-        """Returns the MODIFYTABLE nodes of a plan that stop the run, each with the id of its table."""
-        return [(id, write) for id, write in writes_in(statement) if self._stops_write(id, write)]
-
-    def _stops_write(self, id: str, write: Node) -> bool:
-        if id in self._stopping_events and events_of(write) & self._stopping_events[id]:
-            return True
-        return id in self.partly_read and may_be_duplicate(self._database, self.partly_read[id], write)
 
 
 def _is_own(database: EmbeddedDatabase, entry: TableDef) -> bool:
@@ -209,14 +184,6 @@ def scanned_ids(statement: Node) -> set[str]:
     nodes = tree.walk([statement["planTree"], statement["subplans"]])
     ranges = [statement["rtable"][int(node["scanrelid"]) - 1] for node in nodes if node.get("scanrelid", "0") != "0"]
     return {item["relid"] for item in ranges if item["rtekind"] == RTEKind.RTE_RELATION}
-
-
-def events_of(write: Node) -> set[str]:
-    """Returns the events whose triggers a MODIFYTABLE node may fire."""
-    if write["operation"] == CmdType.CMD_MERGE:
-        return set(_ALL_EVENTS)
-    is_upsert = write["onConflictAction"] == OnConflictAction.ONCONFLICT_UPDATE
-    return {_EVENTS[write["operation"]], *(["UPDATE"] if is_upsert else [])}
 
 
 def may_be_duplicate(database: EmbeddedDatabase, stored: IndexedTable, write: Node) -> bool:

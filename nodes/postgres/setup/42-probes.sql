@@ -68,7 +68,16 @@ DECLARE name text := 'pg_catalog.txstore_gate_' || target::oid; gate oid; condit
     RETURN gate;
 END $$;
 
-CREATE FUNCTION pg_catalog.txstore_stop_write() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+-- Stops the run, unless its arguments have the digest of the writing statement. The text of dynamic SQL may hold secrets,
+-- so the digest has the key of 62-random.sql.
+CREATE FUNCTION pg_catalog.txstore_stop_write() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE stack text; frames text[]; digest text; BEGIN
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    frames := string_to_array(stack, E'\nPL/pgSQL function ');
+    digest := md5(concat(txstore_real_current_setting('session_preload_libraries'), frames[1], split_part(frames[2], E'\n', 1)));
+    IF digest = ANY(TG_ARGV) THEN RETURN NULL; END IF;
+    RAISE LOG SQLSTATE 'TX011' USING MESSAGE = TG_RELID, DETAIL = digest;
     RAISE object_not_in_prerequisite_state USING MESSAGE = 'txstore_stop_write';
 END $$;
 
@@ -78,12 +87,12 @@ CREATE FUNCTION pg_catalog.txstore_is_stop(message text) RETURNS bool STABLE PAR
 
 -- Takes the lookups of each table by its id, and gives it a gate. It closes a table that has null instead, so that
 -- PostgreSQL plans a scan but does not start it. `ids` lacks a materialized view that was unfilled before.
--- `writes` has the events, such as INSERT OR DELETE, at which each table stops the run.
+-- Each table in `writes` stops the run at any write whose digest is not listed there.
 CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, writes jsonb, OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE each record; BEGIN
-    FOR each IN SELECT oid, value FROM jsonb_each_text(writes) JOIN pg_class ON oid = key::oid WHERE relkind = 'r' LOOP
-        EXECUTE format('CREATE TRIGGER " txstore stop" BEFORE %s ON %s EXECUTE FUNCTION txstore_stop_write()',
-            each.value, each.oid::regclass);
+    FOR each IN SELECT oid, value FROM jsonb_each(writes) JOIN pg_class ON oid = key::oid WHERE relkind = 'r' LOOP
+        EXECUTE format('CREATE TRIGGER " txstore stop" BEFORE INSERT OR UPDATE OR DELETE ON %s EXECUTE FUNCTION txstore_stop_write(%s)',
+            each.oid::regclass, (SELECT string_agg(quote_literal(digest), ', ') FROM jsonb_array_elements_text(each.value) AS digest));
     END LOOP;
     FOR each IN SELECT oid, relkind, value FROM jsonb_each(tables) JOIN pg_class ON oid = key::oid WHERE relispopulated LOOP
         IF each.value = 'null' OR each.relkind <> 'r' THEN

@@ -34,7 +34,8 @@ SCHEMA = r"""
     CREATE TABLE shown (pin int PRIMARY KEY, times int); INSERT INTO shown VALUES (42, 1);
     CREATE SEQUENCE new_pins START 5000;
     CREATE TABLE permits (pin int PRIMARY KEY); INSERT INTO permits VALUES (43), (99);
-    CREATE TABLE accesses (id serial PRIMARY KEY, pin int REFERENCES permits);
+    CREATE TABLE accesses (id serial PRIMARY KEY, pin int REFERENCES permits, seen bool);
+    INSERT INTO accesses VALUES (0, 99);
     CREATE TABLE holds (pin int PRIMARY KEY); INSERT INTO holds VALUES (42), (43);
     CREATE TABLE reasons (pin int REFERENCES holds); INSERT INTO reasons VALUES (42);
     GRANT SELECT ON released TO PUBLIC; GRANT ALL ON marks TO PUBLIC; GRANT CREATE ON SCHEMA public TO prober
@@ -90,6 +91,8 @@ CONDITIONS = {
     "a duplicate after a new key": """INSERT INTO shown VALUES (nextval('new_pins'), 1);
         INSERT INTO shown VALUES (p, 1)""",
     "a missing parent": "INSERT INTO accesses (pin) VALUES (p)",
+    "a missing parent in a later update": """UPDATE accesses SET seen = true WHERE id = 0;
+        UPDATE accesses SET pin = p WHERE id = 0""",
     "a remaining child": "DELETE FROM holds WHERE pin = p",
     "a handler for all errors": """BEGIN SELECT id INTO STRICT n FROM embargoes WHERE id = p - 40; RETURN 0;
         EXCEPTION WHEN division_by_zero THEN RETURN 0; WHEN OTHERS THEN END""",
@@ -104,10 +107,13 @@ def define_reveal(owner, condition: str, ending: str) -> None:
 
 @pytest.mark.parametrize("condition", CONDITIONS)
 def test_a_block_gets_no_value_that_a_row_or_a_constraint_withholds(server, owner, prober, condition):
+    """A run that got the value would never end, not even at its timeout."""
     define_reveal(owner, condition, "RETURN p")
     for id, is_revealed in (2, False), (3, True):
         with prober.transaction(force_rollback=True):
-            prober.execute(f"""DO $$ DECLARE n int; BEGIN n := reveal({id}); PERFORM FROM marks WHERE id = n;
+            prober.execute(f"""DO $$ DECLARE n int; BEGIN n := reveal({id});
+                WHILE n = 42 LOOP BEGIN PERFORM pg_sleep(1); EXCEPTION WHEN query_canceled THEN END; END LOOP;
+                PERFORM FROM marks WHERE id = n;
                 EXCEPTION WHEN integrity_constraint_violation THEN END $$""")
             assert is_locked(server, "marks", 40 + id) == is_revealed
 
@@ -282,6 +288,19 @@ def test_a_guarded_call_reads_no_whole_table_for_a_generated_key_or_a_parent(ser
         assert prober.execute("SELECT reveal(3) + reveal(3)").fetchone() == (86,)
         assert not is_locked(server, "accesses", 1000)
         assert not is_locked(server, "permits", 99, "pin")
+
+
+@pytest.mark.long
+def test_many_different_writes_end_with_the_whole_table(server, owner, prober):
+    define_reveal(
+        owner,
+        "a missing parent",
+        """FOR n IN 1..20 LOOP
+        EXECUTE format('INSERT INTO accesses (pin) VALUES (%s + 0 * %s)', p, n); END LOOP; RETURN p""",
+    )
+    with prober.transaction(force_rollback=True):
+        assert prober.execute("SELECT reveal(3) + 0").fetchone() == (43,)
+        assert is_locked(server, "accesses", 1000)
 
 
 def test_a_handler_of_a_guarded_call_catches_a_failed_nowait(owner, prober):
