@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from enum import StrEnum
 from functools import lru_cache
-from itertools import accumulate, dropwhile, islice
+from itertools import accumulate, dropwhile, islice, takewhile
 
 from txstore.protocol.lexer import scan
 
@@ -54,6 +54,7 @@ _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|v
 # A SELECT with one of these words may write or lock.
 _MAY_WRITE = frozenset(("for", "nextval", "setval", "into", "pg_notify"))
 SCANNED_CHARACTERS = 2_000  # `is_plain_select` looks no further
+_OTHER_SOURCES = frozenset(("lateral", "only", "join", "union", "intersect", "except"))
 
 
 def outer_tokens(tokens: list[str]) -> list[int]:
@@ -113,6 +114,17 @@ def is_plain_select(sql: str) -> bool:
 def _begins_like_plain_select(start: str) -> bool:
     words = (token.text for token in scan(start))
     return next(words, "") == "select" and _MAY_WRITE.isdisjoint(words)
+
+
+def is_function_scan(sql: str) -> bool:
+    """Returns whether a query only reads the rows of one function in FROM, and calls nothing for each of them."""
+    words = [token.text for token in scan(sql)]
+    outer = [words[index] for index in outer_tokens(words)]
+    if outer[:1] != ["select"] or outer.count("from") != 1 or outer.count(")") != 1:
+        return False
+    source = list(takewhile(lambda word: word not in ("where", "order"), outer[outer.index("from") + 1 :]))
+    is_call = source[1:2] == [")"] or source[1:4:2] == [".", ")"]
+    return is_call and "," not in source and _OTHER_SOURCES.isdisjoint(outer)
 
 
 def _first_tokens(sql: str, count: int, skipping: str) -> list[str]:

@@ -30,7 +30,7 @@ from nodes.gateway.sessions.store.user_types import UserTypeCache
 from nodes.gateway.sessions.timeouts import SessionTimeouts
 from nodes.pgwire import commands, messages, types
 from nodes.pgwire import settings as guc
-from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.commands import MAX_REREAD_CHARACTERS, SqlCommand
 from nodes.pgwire.conversions import SplitQuery, ValueTypes
 from nodes.pgwire.errors import FatalError, notice_fields, sql_error
 from nodes.pgwire.settings import SessionSettings, is_on
@@ -38,7 +38,7 @@ from nodes.pgwire.tokens import TokenStream
 from nodes.recorders.passwords import without_password
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol import effects
-from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
+from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind, is_function_scan
 from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState
@@ -49,6 +49,7 @@ from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Resul
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
+_UNTIL_COMMIT = (EffectKind.XACT_LOCK, EffectKind.SET_LOCAL)  # these effects end with their transaction
 
 # This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
@@ -510,10 +511,13 @@ class SqlSession:
             return
         rows.on_page = partial(self._update_portal_size, name)
         portal.write_count = self.transactions.write_count
-        if rows.effects and rows.tag == "SELECT" and not rows.is_exhausted:
-            unfetched = self.transactions.current_block().unfetched_portals
-            unfetched.add(portal.created_at)
-            rows.on_end = partial(unfetched.discard, portal.created_at)
+        if any(effect.kind not in _UNTIL_COMMIT for effect in rows.effects):
+            sql = portal.statement.query.sql
+            rows.is_materialized |= len(sql) <= MAX_REREAD_CHARACTERS and is_function_scan(sql)
+            if not rows.has_run_to_end:
+                unfetched = self.transactions.current_block().unfetched_portals
+                unfetched.add(portal.created_at)
+                rows.on_end = partial(unfetched.discard, portal.created_at)
         rows.effects = ()  # `size` does not count them
         # A suspended FETCH must take its rows before its cursor moves on, and a SCROLL cursor must know all its pages.
         if rows.tag == "FETCH" or rows.can_scroll:

@@ -7,7 +7,7 @@ import pytest
 from nodes.sql import text
 from nodes.sql.text import ParameterStyle
 from txstore.errors import NotSupported
-from txstore.protocol.classifier import is_dml, is_transaction_boundary, is_truncate
+from txstore.protocol.classifier import is_dml, is_function_scan, is_transaction_boundary, is_truncate
 
 REFUSED = {
     "CREATE OR REPLACE RULE": "r AS ON DELETE TO t DO (SELECT 1; SELECT 2)",
@@ -35,3 +35,20 @@ def test_a_comment_does_not_hide_a_command(comment: str) -> None:
         assert not is_transaction_boundary(comment + sql)
     assert is_dml(comment + "((SELECT 1))")
     assert is_truncate(comment + "TRUNCATE t")
+
+
+def test_a_function_scan_calls_nothing_for_each_row() -> None:
+    for sql in ("SELECT * FROM f()", "SELECT a, b FROM s.f(g(1), $1) AS x WHERE a > 0 ORDER BY a, b LIMIT 5;"):
+        assert is_function_scan(sql), sql
+    for sql in (
+        "SELECT g(a) FROM f()",
+        "SELECT * FROM f() WHERE g(a)",
+        "SELECT * FROM f(), v",
+        "SELECT * FROM f() NATURAL JOIN v",
+        "SELECT * FROM f() WHERE true UNION ALL TABLE v",
+        "SELECT * FROM (SELECT g(a) FROM t) AS x",
+        "SELECT * FROM LATERAL (SELECT g(a) FROM t)",
+        "SELECT * FROM v AS x (a)",
+        "SELECT * FROM v WHERE a IS DISTINCT FROM f()",
+    ):
+        assert not is_function_scan(sql), sql

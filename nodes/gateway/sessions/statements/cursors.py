@@ -8,7 +8,7 @@ simple enough, it gets a hidden last column with a *digest*, the MD5 of the tabl
 digests alone are read again, and a row whose digest is gone has changed (`check_not_stale`).
 
 *Invariant*: a query that may have effects, such as a function that writes, runs only once. It has them for all rows,
-so its transaction commits only if all were fetched (`SqlSession.retain_portal`).
+so its transaction commits only if PostgreSQL would have computed them all (`SqlSession.retain_portal`).
 """
 
 from __future__ import annotations

@@ -61,7 +61,8 @@ class ResultSet:
         self._is_after_last = False
         self.on_page: Callable[[], None] = _do_nothing
         self.effects: Sequence[Effect] = () if result is None else result.effects  # what its statement has done
-        self.on_end: Callable[[], object] | None = None  # runs once the client has had every row
+        self.is_materialized = False  # PostgreSQL too has all these effects before it returns the first row
+        self.on_end: Callable[[], object] | None = None  # runs once `has_run_to_end` holds
         self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
         self.keep_alive: Callable[[], Awaitable[object]] | None = None  # see `_keep_later_pages`
         self._set_rows([] if result is None else result.rows)
@@ -80,6 +81,11 @@ class ResultSet:
     @property
     def is_exhausted(self) -> bool:
         return self._at >= self.total and not self._cursor
+
+    @property
+    def has_run_to_end(self) -> bool:
+        """Returns whether PostgreSQL would have had all effects of the statement by now."""
+        return self.is_exhausted or (self.is_materialized and self._fetched > 0)
 
     @property
     def cursor(self) -> bytes:
@@ -156,11 +162,10 @@ class ResultSet:
 
     def release(self) -> None:
         """Frees the rows, if the client cannot ask for them any more."""
-        if self.is_exhausted:
-            if self.on_end is not None:
-                self.on_end()
-            if not self.can_scroll:
-                self._set_rows([])
+        if self.on_end is not None and self.has_run_to_end:
+            self.on_end()
+        if self.is_exhausted and not self.can_scroll:
+            self._set_rows([])
 
     def part(self, count: int) -> ResultSet:
         """Returns the next `count` rows as the result of FETCH. This result moves on only as those are read."""

@@ -180,7 +180,8 @@ class SessionRunner:
             rows = result_sets.rows_of(command, result, partial(self._fetch_page, command, fetch, statement, shard))
         if result.next:
             rows.keep_alive = _KeepAlive(self._transactions.background, scope.snapshot, result.next).send
-        rows.is_cancellable = command.kind == CommandKind.READ and not is_committed
+        rows.is_materialized = command.kind != CommandKind.READ or is_committed
+        rows.is_cancellable = not rows.is_materialized
         return rows
 
     async def _fetch_page(
