@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 
 import msgspec
@@ -16,7 +16,7 @@ import msgspec
 from nodes.pgwire import encodings, tuning
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.tuning import BOOLEANS, Validator, boolean, one_of
-from txstore.errors import NotSupported, TooLarge
+from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol import ids, temporary, zones
 from txstore.protocol.database_commands import resolve_search_path, schemas_in
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
@@ -69,6 +69,7 @@ _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "in
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
 # These values of TimeZone, DateStyle and IntervalStyle travel as "", which stands for the default.
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
+_WITHOUT_SESSION = ("search_path", "timezone", "datestyle")  # these also apply to REST and to loads
 _DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
 _DATE_ORDERS = {
     "ymd": "YMD", **dict.fromkeys(("dmy", "euro", "european"), "DMY"),
@@ -389,6 +390,27 @@ class SessionSettings:
     def wants(self, severity: str) -> bool:
         """Returns whether the client wants notices of this severity."""
         return _LEVELS.index(severity.lower()) >= _LEVELS.index(self["client_min_messages"])
+
+
+def without_session(
+    stored: tuple[tuple[str, str], ...], own: tuple[tuple[str, str], ...], role: str
+) -> tuple[tuple[str, ...], TimeSettings]:
+    """Returns the search path and the times of a statement without a session (`Statement.settings`).
+
+    `stored` are the settings of its database, of which invalid ones are left out, as in a session. DateStyle gives only
+    the order of day and month, and IntervalStyle nothing, so that results keep the forms that programs parse.
+    """
+    settings = SessionSettings(role, 0)
+    settings.set_initial("search_path", "public")
+    for name, value in stored:
+        if name in _WITHOUT_SESSION:
+            with suppress(StoreError):
+                settings.set_initial(name, value)
+    for name, value in dict(own).items():
+        if name in _WITHOUT_SESSION:
+            settings.set_initial(name, value)
+    settings.set_initial("datestyle", "ISO")
+    return settings.context.search_path, settings.times
 
 
 def is_custom(name: str) -> bool:

@@ -214,6 +214,9 @@ class Statement(msgspec.Struct, array_like=True):
     `is_described`, the statement does not run, and its result has a `description`. `times` says how it reads and shows
     times.
 
+    Unless `settings` is None, the node takes `times` and the search path from the database's settings, and then from
+    these pairs of a name and a value. REST and loads, which have no session, use that.
+
     `now_us` and `statement_us` are the times at which its transaction and it began, in microseconds since 1970. The
     gateway chooses those that are 0. `session` is a JSON object with the SQL session's settings, advisory locks and
     values of sequences, for functions such as current_setting (nodes/postgres/setup/60-session.sql).
@@ -251,6 +254,7 @@ class Statement(msgspec.Struct, array_like=True):
     application: str = ""  # the application_name of its SQL session, for the statistics
     begins_one_change: bool = False  # a mover's DDL is planned together with the rest of its request, which is faster
     origin: Origin | None = None  # a node sets this
+    settings: tuple[tuple[str, str], ...] | None = None
 
 
 class Request(msgspec.Struct, array_like=True):

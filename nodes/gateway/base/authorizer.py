@@ -19,6 +19,7 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from nodes.gateway.base.catalog import Catalog
+from nodes.pgwire.settings import without_session
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.feed import Span
 from nodes.sql.privileges import PUBLIC_SCHEMA, ROLES_ENTRY, Roles, public_schema
@@ -28,7 +29,7 @@ from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.messages import ChangesRequest
 from txstore.protocol.namespaces import DATABASE_PREFIX, namespace_of
-from txstore.protocol.requests import Statement, StatementContext
+from txstore.protocol.requests import Statement, StatementContext, TimeSettings
 from txstore.protocol.roles import (
     ADMIN,
     FIRST_USER,
@@ -65,6 +66,8 @@ class Authorizer:
         self._roles = Roles(None)
         # Maps a user and the context that it has sent to the completed context and its access level.
         self._contexts: dict[tuple[int, StatementContext], tuple[StatementContext, AccessLevel]] = {}
+        # Maps a completed context and a statement's `settings` to the context and the times that follow from them.
+        self._settings: dict[tuple[StatementContext, object], tuple[StatementContext, TimeSettings]] = {}
         self._used: dict[int, tuple[bool, str]] | None = None  # the result of `_uses`, once `summary` has needed it
         self._databases: list[TableDef] | None = None  # once `visibility` has needed them
 
@@ -74,11 +77,13 @@ class Authorizer:
             self._version = self._catalog.version
             self._roles = self._roles.following(self._catalog.table(ROLES_ENTRY))
             self._contexts = {}
+            self._settings = {}
             self._used = None
             self._databases = None
 
     def assign_roles(self, statements: list[Statement], user: int) -> AccessLevel:
         """Puts the ids of the roles into each statement's context, and returns the lowest access level of these roles.
+        A statement that asks for its database's settings gets them here, because "$user" depends on its role.
 
         Raises BadRequest if the user may not connect to the database, or may not take the role that it asks for.
         """
@@ -92,7 +97,21 @@ class Authorizer:
                 resolved = self._contexts[key] = self._resolve(key[0], key[1])
             statement.context, level = resolved
             lowest_level = min(lowest_level, level)
+            if statement.settings is not None:
+                self._assign_settings(statement, statement.settings)
         return lowest_level
+
+    def _assign_settings(self, statement: Statement, own: tuple[tuple[str, str], ...]) -> None:
+        """Gives the statement the search path and the times of its database, with its `own` settings over them."""
+        context = statement.context
+        resolved = self._settings.get((context, own))
+        if resolved is None:
+            if len(self._settings) > MAX_CONTEXTS:
+                self._settings = {}
+            stored = database_def(require_database(self._catalog.table, context.database)).settings
+            path, times = without_session(stored, own, self.role_name(context.role_id))
+            resolved = self._settings[context, own] = replace(context, search_path=path), times
+        statement.context, statement.times = resolved
 
     def held_roles(self, user: int, context: StatementContext) -> frozenset[int]:
         """Returns the roles whose privileges the context's current role has, as `Roles.of` does. Raises BadRequest."""

@@ -115,7 +115,7 @@ class TransactionalDdl:
         """Gives a table or a materialized view the rows of its query (decision 023)."""
         if fill.before:
             await self._change([replace(statement, sql=fill.before)], now_us, deadline)
-        insert = replace(statement, sql=fill.insert, context=fill.context, is_internal=False)
+        insert = replace(statement, sql=fill.insert, context=fill.context, is_internal=False, settings=None)
         executor = Executor(self.gateway, self.access, self.user, deadline)
         results = await executor.run_with_locks([insert], now_us, self.on_planned)
         (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(results), type=list[Result])

@@ -119,9 +119,10 @@ def timestamp_to_text(micros: int) -> str:
 
 
 def parse(text: str) -> int:
-    """Parses a date or a timestamp as PostgreSQL prints it in UTC. Raises 0A000 outside the years 1 to 9999."""
+    """Parses a date or a timestamp as PostgreSQL prints it in any zone. Raises 0A000 outside the years 1 to 9999."""
     try:
-        return (datetime.fromisoformat(text.removesuffix("+00")) - _NAIVE_EPOCH) // _MICROSECOND
+        value = datetime.fromisoformat(text.removesuffix("+00"))
+        return (value - (_NAIVE_EPOCH if value.tzinfo is None else _EPOCH)) // _MICROSECOND
     except ValueError:
         if text in INFINITE:
             return INFINITE[text]

@@ -73,7 +73,7 @@ class Statement(Input):
             for name, value in self.params.items():
                 check_text(name, "The name of a parameter", index)
                 _check_value(value, name[:80], index)
-        return requests.Statement(self.sql, self.params, self.expect_rows, from_json=True)
+        return requests.Statement(self.sql, self.params, self.expect_rows, from_json=True, settings=())
 
 
 class Statements(Input):
