@@ -16,6 +16,7 @@ _EXPORTS = {
     "atomic": ["distributed_atomic", "distributed_snapshot", "retrying_atomic"],
     "client": ["Cluster", "Lock", "Rows", "Transaction"],
     "client.aio": ["AsyncCluster"],
+    "client.bulk.options": ["LoadOptions"],
     "client.cancellation": ["Cancelled", "CancelScope"],
     "protocol.json_numbers": ["JsonFloat"],
     "protocol.leases": ["AsyncLock"],
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from txstore.client import Rows as Rows
     from txstore.client import Transaction as Transaction
     from txstore.client.aio import AsyncCluster as AsyncCluster
+    from txstore.client.bulk.options import LoadOptions as LoadOptions
     from txstore.client.cancellation import Cancelled as Cancelled
     from txstore.client.cancellation import CancelScope as CancelScope
     from txstore.client.transaction import AsyncTransaction as AsyncTransaction

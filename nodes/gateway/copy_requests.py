@@ -39,7 +39,9 @@ async def with_insert(gateway: Services, statements: list[Statement], user: int,
     if not copy.reads_rows or isinstance(params, dict) or len(params) != 1 or not isinstance(params[0], bytes):
         raise NotSupported(OTHER_FORM)
     # With `as_text`, as in a session, the catalogs would hide the reserved tables, which a restore fills.
-    look_up = Statement(COLUMNS, [copy.table], context=statement.context, lacks=statement.lacks)
+    look_up = Statement(
+        COLUMNS, [copy.table], context=statement.context, lacks=statement.lacks, settings=statement.settings
+    )
     timeout_ms = max(1, (deadline - gateway.host.now) * TICK_MS)
     _, results = await _read(gateway, Request([look_up], timeout_ms, read_only=True), user)
     sql, batch = await gateway.statements.in_worker(ReadWholeCopy(copy, results, params[0]), user, deadline)

@@ -17,6 +17,7 @@ from nodes.pgwire import commands, messages
 from nodes.pgwire.binary import BinaryCodecs
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.copy_formats import (
+    DEFAULT,
     MALFORMED,
     BinaryFormat,
     CopyFormat,
@@ -200,7 +201,9 @@ class ReadCopyData(msgspec.Struct, array_like=True, tag="read copy"):
         while start < end:
             # A long row that began in an earlier piece gets a batch of its own, because it alone may fill a request.
             is_long_row = not start and self.before.rest > BATCH_BYTES
-            batch = rows[start : min(end, start + (1 if is_long_row else BATCH_ROWS))]
+            batch: list[Any] = rows[start : min(end, start + (1 if is_long_row else BATCH_ROWS))]
+            if self.layout.options.default is not None:
+                batch = [[False if value == DEFAULT else value for value in row] for row in batch]
             progress.batches.append(CopyBatch(msgspec.json.encode(batch).decode(), len(batch)))
             start += len(batch)
         return progress
@@ -222,7 +225,7 @@ class ParseCopy(msgspec.Struct, array_like=True, tag="parse copy"):
             raise NotSupported(OTHER_FORM)
         tokens = TokenStream(parsed[0])
         tokens.expect("copy")
-        copy = parse_copy(tokens, UTF8)
+        copy = parse_copy(tokens, UTF8, takes_default=True)
         if copy.options.format != CopyFormatName.CSV or copy.options.has_header:
             raise NotSupported(OTHER_FORM)
         if copy.query is None:
@@ -248,7 +251,8 @@ class ReadWholeCopy(msgspec.Struct, array_like=True, tag="read whole copy"):
         (columns,) = msgspec.msgpack.decode(self.results, type=list[Result])
         targets = targets_of(columns.rows, copy.table, copy.column_names) if copy.column_names else []
         layout = CopyLayout(copy.options, ValueTypes([TEXT] * len(targets), UTF8, {}))
-        return f"{insert_head(copy.table, targets)} {converted(targets)}", self._batch(layout)
+        query = converted(targets, has_defaults=copy.options.default is not None)
+        return f"{insert_head(copy.table, targets)} {query}", self._batch(layout)
 
     def _batch(self, layout: CopyLayout) -> str:
         """Returns all rows as the JSON of a single batch."""

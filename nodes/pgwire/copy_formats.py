@@ -2,7 +2,8 @@
 
 A row is a list of PostgreSQL's texts, with None for NULL. The jobs in conversions.py use these classes.
 
-*Left out*: FORCE_QUOTE, FORCE_NULL, FORCE_NOT_NULL, DEFAULT, ON_ERROR, and an ESCAPE that differs from QUOTE.
+*Left out*: FORCE_QUOTE, FORCE_NULL, FORCE_NOT_NULL, ON_ERROR, and an ESCAPE that differs from QUOTE. Only the COPY of a
+load takes DEFAULT.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from txstore.errors import BadRequest
 MALFORMED = "22P04"  # bad_copy_file_format
 MAX_FIELDS = 2_000  # no table has as many columns, so the rest of a line need not be split
 END = b"\\."  # old clients end the data of the text format with this line; in CSV, it is a value
+DEFAULT = "\0"  # this stands in a row for the column's default; no text of PostgreSQL has that character
 
 _SIGNATURE = b"PGCOPY\n\xff\r\n\0"
 # The text format writes these characters as a backslash and a letter. _BYTES is the reverse mapping.
@@ -52,6 +54,7 @@ class CopyOptions:
     quote: str = '"'
     has_header: bool = False
     freezes: bool = False
+    default: str | None = None
 
 
 class CopyFormat(ABC):
@@ -100,6 +103,7 @@ class _LineFormat(CopyFormat):
         self._line = re.compile(line, re.S)
         self.expects_header = options.has_header
         self._encoding = options.encoding
+        self._splits_plain_lines = options.encoding.is_unicode and options.default is None
         self._special_bytes = [
             b"\\",
             b"\r",
@@ -118,7 +122,7 @@ class _LineFormat(CopyFormat):
         position = 0
         text = bytes(data[: data.rfind(b"\n") + 1])
         # Lines without escapes, quotes or carriage returns can all be split at once, without the pattern.
-        if self._encoding.is_unicode and not (
+        if self._splits_plain_lines and not (
             self.expects_header or self.is_finished or any(special in text for special in self._special_bytes)
         ):
             rows = [self._plain_fields(plain_line) for plain_line in UTF8.decode(text).split("\n")[:-1]]
@@ -180,6 +184,7 @@ class CsvFormat(_LineFormat):
 
     def __init__(self, options: CopyOptions) -> None:
         self._quote = options.quote
+        self._default = options.default
         quote = re.escape(options.quote)
         super().__init__(options, ",", "", rf"((?>[^{quote}\r\n]++|{quote}[^{quote}]*+{quote})*+)\r?\n".encode())
         delimiter = re.escape(self._delimiter)
@@ -199,7 +204,12 @@ class CsvFormat(_LineFormat):
 
     def _fields(self, line: bytes) -> Row:
         fields = _split_fields(self._field, UTF8.decode(line) + self._delimiter)
-        return [None if field == self._null else self._quoted.sub(self._unquoted, field) for field in fields]
+        row = [None if field == self._null else self._quoted.sub(self._unquoted, field) for field in fields]
+        if self._default is None:
+            return row
+        if b"\0" in line:
+            raise sql_error("22021", 'invalid byte sequence for encoding "UTF8": 0x00')
+        return [DEFAULT if field == self._default else value for field, value in zip(fields, row, strict=True)]
 
     def _unquoted(self, match: re.Match[str]) -> str:
         return match[1].replace(self._quote * 2, self._quote)

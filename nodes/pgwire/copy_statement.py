@@ -36,13 +36,17 @@ COLUMNS = """SELECT attname::text, pg_catalog.quote_ident(attname),
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
     EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
         AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
-    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68)
+    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68),
+    CASE WHEN attidentity <> ''
+        THEN format('pg_catalog.nextval(%L)', pg_get_serial_sequence($1::text, attname))
+        ELSE coalesce((SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)),
+            (SELECT pg_get_expr(typdefaultbin, 0) FROM pg_type WHERE oid = atttypid), 'NULL') END
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
 
 class CopyColumn(NamedTuple):
-    """Describes a column that COPY reads or writes. The last three fields concern its whole relation.
+    """Describes a column that COPY reads or writes. `relkind` and the triggers concern its whole relation.
 
     `sql` is its name with any quotes. `type`, which has the id `oid`, is its base type without a length or a domain. A
     cast to varchar(3) would silently cut a long value, which the INSERT must refuse instead.
@@ -61,6 +65,7 @@ class CopyColumn(NamedTuple):
     relkind: str
     has_trigger: str  # "t" if it has an INSERT trigger other than BEFORE … FOR EACH ROW
     has_instead_trigger: str  # "t" if one fires INSTEAD OF an INSERT
+    default: str  # the SQL of its default
 
 
 class CopyStatement(NamedTuple):
@@ -77,8 +82,11 @@ class CopyStatement(NamedTuple):
     options: CopyOptions
 
 
-def parse_copy(tokens: TokenStream, encoding: encodings.Encoding) -> CopyStatement:
-    """Reads a COPY statement after its first word. `encoding` is that of the client."""
+def parse_copy(tokens: TokenStream, encoding: encodings.Encoding, takes_default: bool = False) -> CopyStatement:
+    """Reads a COPY statement after its first word. `encoding` is that of the client.
+
+    The option DEFAULT is refused unless the caller `takes_default`.
+    """
     start = tokens.at
     query = None
     table = ""
@@ -99,6 +107,8 @@ def parse_copy(tokens: TokenStream, encoding: encodings.Encoding) -> CopyStateme
     if not direction:
         raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
     options = _options(tokens, CopyOptions(encoding))
+    if options.default is not None and not takes_default:
+        raise NotSupported("the option DEFAULT of COPY")
     if options.freezes and direction == "to stdout":
         raise sql_error("22023", "COPY FREEZE cannot be used with COPY TO")
     return CopyStatement(table, column_names, query, direction == "from stdin", options)
@@ -124,10 +134,8 @@ def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
             options.format = CopyFormatName(value.lower() if name == "format" else name)
         elif (
             name in ("delimiter", "quote") and len(value.encode()) == 1 and not re.fullmatch(r"[\r\n\\.a-zN0-9]", value)
-        ):
+        ) or (name in ("null", "default") and len(value) <= MAX_NAME_CHARACTERS):
             setattr(options, name, value)
-        elif name == "null" and len(value) <= MAX_NAME_CHARACTERS:
-            options.null = value
         elif name == "header" and value.lower() in _BOOLEANS:
             options.has_header = _BOOLEANS[value.lower()]
         elif name == "escape":
@@ -173,16 +181,21 @@ def insert_head(table: str, targets: list[CopyColumn]) -> str:
     return f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE"
 
 
-def converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "") -> str:
+def converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "", has_defaults: bool = False) -> str:
     """Returns a query that casts the texts of a batch to the types of the `targets`. For two columns, that is:
 
         SELECT (r ->> 0)::integer, (r ->> 1)::text FROM jsonb_array_elements($1::text::jsonb) AS r
 
     For staged batches, `source` is an item of FROM with its comma, and `batch` is the column of it that takes the place
-    of the parameter.
+    of the parameter. If the batch `has_defaults`, a `false` in place of a text stands for the column's default.
     """
-    values = ", ".join(_value(index, target) for index, target in enumerate(targets))
-    return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
+    values = [(_value_or_default if has_defaults else _value)(index, target) for index, target in enumerate(targets)]
+    return f"SELECT {', '.join(values)} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
+
+
+def _value_or_default(index: int, target: CopyColumn) -> str:
+    default = f"({target.default})::{target.declared_type or target.type}"
+    return f"CASE WHEN r -> {index} = 'false' THEN {default} ELSE {_value(index, target)} END"
 
 
 def _value(index: int, target: CopyColumn) -> str:

@@ -26,8 +26,11 @@ from txstore.client import arguments, pages
 from txstore.client.arguments import AsOf
 from txstore.client.bulk import formats
 from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, PendingBatches, batches
-from txstore.client.bulk.layout import DESCRIBE, TableLayout
+from txstore.client.bulk.layout import MAX_SHEET_ROWS, FileFormat, TableLayout, describe, too_many_for_sheet
+from txstore.client.bulk.options import DEFAULT_OPTIONS, LoadOptions
 from txstore.client.bulk.records import Record, from_dict
+from txstore.client.bulk.spellings import Respeller
+from txstore.client.pool import UserChannel
 from txstore.client.statements import Params, Rows, statement
 from txstore.client.transaction import AsyncTransaction
 from txstore.errors import BadRequest, KeyReused, StoreError, TxnOutcome
@@ -67,7 +70,7 @@ async def locate_bad_row(error: StoreError, batch: LoadBatch, txn: AsyncTransact
             remaining = batch.rows
             while remaining:
                 half = remaining[: (len(remaining) + 1) // 2]
-                failure = await _try_batch(LoadBatch(batch.copy_sql, [], half), txn)
+                failure = await _try_batch(batch._replace(rows=half), txn)
                 if failure is not None and len(half) == 1:
                     detail = {**failure.info.detail, "line": half[0].line}
                     return StoreError.of(replace(failure.info, transaction=error.info.transaction, detail=detail))
@@ -82,7 +85,7 @@ async def _try_batch(batch: LoadBatch, txn: AsyncTransaction) -> StoreError | No
     """Inserts the batch and returns None, or undoes it and returns the error of a row. Other errors are raised."""
     await txn.savepoint("good")
     try:
-        await txn.submit(batch.statements())
+        await txn.submit([batch.copy()])
     except StoreError as error:
         if not is_row_error(error):
             raise
@@ -128,6 +131,8 @@ class UnloadResult(NamedTuple):
 
 class BulkMixin(ABC):
     """Adds the calls for long results and for files to the client. Each `timeout` applies to one page or one batch."""
+
+    _channel: UserChannel
 
     @abstractmethod
     async def submit(self, request: Request) -> Reply: ...
@@ -199,12 +204,13 @@ class BulkMixin(ABC):
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
         on_repeat: Progress | None = None,
+        options: LoadOptions = DEFAULT_OPTIONS,
     ) -> int:
         """Inserts rows into an existing `table`, in batches that commit one after the other. Returns the number of
         rows.
 
         - `source` is a path, a binary file, or an iterable of dicts.
-        - `format` is `"csv"`, `"jsonl"` or `"parquet"`. By default it follows from the file's name.
+        - `format` is `"csv"`, `"jsonl"`, `"parquet"` or `"xlsx"`. By default it follows from the file's name.
         - `skip` is how many of the first rows to leave out. They still count in the result.
         - `batch_rows` is the most rows in one transaction. With 0, all rows commit together.
         - `progress` is called after each batch, with the number of rows so far.
@@ -212,6 +218,7 @@ class BulkMixin(ABC):
         - `idempotency_key` is a UUID, from which the batches get their keys. The default is a random one.
         - `on_repeat` is called with the number of rows of each batch that was committed under this key before. These
           rows count in the result too.
+        - `options` settle what a file leaves open, such as its encoding, or the order of day and month.
 
         An error, such as `BadRequest` for a malformed line or `ConstraintViolation`, leaves the earlier batches
         committed. Its `info.detail` has the `line` at fault if there is one. To continue, pass its `committed_rows` as
@@ -219,17 +226,19 @@ class BulkMixin(ABC):
         """
         if skip < 0 or batch_rows < 0:
             raise BadRequest("`skip` and `batch_rows` must not be negative; nothing was asked")
+        options.check()
         key = UUID(arguments.key(idempotency_key or uuid4()))
         committed = skip
-        with _open_source(source, format) as records:
+        with _open_source(source, format) as opened:
             try:
                 layout, _ = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
-                if isinstance(records, LoadBatch):
-                    pending = PendingBatches(iter([records]))
+                if isinstance(opened, LoadBatch):
+                    pending = PendingBatches(iter([opened]))
                     batch_rows = 0
                 else:
-                    pending = PendingBatches(batches(layout, records, skip, batch_rows))
+                    records = await self._records(opened, Respeller(layout, options))
+                    pending = PendingBatches(batches(layout, records, skip, batch_rows, options.date_order))
                 while batch := pending.take():
                     try:
                         reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
@@ -265,7 +274,7 @@ class BulkMixin(ABC):
 
         - `target` is a path or a binary file. A path gets its file only once that is complete, unless it names a link,
           a device or a pipe.
-        - `format` is `"csv"`, `"jsonl"` or `"parquet"`. By default it follows from the file's name.
+        - `format` is `"csv"`, `"jsonl"`, `"parquet"` or `"xlsx"`. By default it follows from the file's name.
         - `progress` is called after each page, with the number of rows so far.
         - `timeout` applies to each page, in seconds.
 
@@ -274,6 +283,11 @@ class BulkMixin(ABC):
         """
         format = formats.format_of(format, _name_of(target))
         layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
+        if format == FileFormat.XLSX and not shard:  # the writer would find this out only after a million rows
+            counting = Statement(f"SELECT count(*) FROM {layout.sql_name}", settings=())
+            reply = await self.submit(self._request([counting], timeout, as_of=ts))
+            if reply.results[0].rows[0][0] > MAX_SHEET_ROWS:
+                raise too_many_for_sheet()
         cursor = ""
         count = 0
         with _create_target(target) as file, closing(formats.writer(format, layout, file)) as writer:
@@ -292,9 +306,17 @@ class BulkMixin(ABC):
                 if is_written and not cursor:
                     return UnloadResult(count, ts)
 
+    async def _records(self, opened: _OpenFile | Iterator[Record], respeller: Respeller) -> Iterator[Record]:
+        """Returns the records to load. Raises BadRequest if a file is ambiguous anywhere."""
+        if not isinstance(opened, _OpenFile):
+            return respeller.respelled(opened)
+        for _ in formats.read_ahead(opened.format, opened.file, respeller):
+            await self._channel.env.sleep(0)
+        return formats.reader(opened.format, opened.file, respeller)
+
     async def _layout(self, table: str, timeout: float | None, as_of: AsOf = "") -> tuple[TableLayout, int]:
         """Returns the table's layout at `as_of`, and the timestamp that `as_of` stands for."""
-        request = self._request([statement(DESCRIBE, [table])], timeout, as_of=as_of)
+        request = self._request([describe(table)], timeout, as_of=as_of)
         request.read_only = True  # so it is sent again after a lost answer
         reply = await self.submit(request)
         return TableLayout(table, reply.results[0].rows), reply.ts
@@ -317,7 +339,8 @@ class BulkMixin(ABC):
         if error.info.detail["is_comparable"]:
             await self.submit(self._request(batch.statements(), timeout, error.info.transaction))
         elif is_resized:  # 0.4.0 has committed it, and the number of its rows is all that is known
-            reply = await self.submit(self._request([statement(_HAS_BEFORE_ROW_TRIGGER, [layout.sql_name])], timeout))
+            look_up = Statement(_HAS_BEFORE_ROW_TRIGGER, [layout.sql_name], settings=())
+            reply = await self.submit(self._request([look_up], timeout))
             if reply.results[0].rows:
                 raise error
 
@@ -326,9 +349,15 @@ def _name_of(file: object) -> object:
     return file if isinstance(file, str | PathLike) else getattr(file, "name", "")
 
 
+class _OpenFile(NamedTuple):
+    format: FileFormat
+    file: IO[bytes]
+
+
 @contextmanager
-def _open_source(source: Source, format: str) -> Iterator[Iterator[Record] | LoadBatch]:
-    """Provides the records of a path, a file or an iterable. It closes only a file that it has opened.
+def _open_source(source: Source, format: str) -> Iterator[_OpenFile | Iterator[Record] | LoadBatch]:
+    """Provides a path or a file with its format, or the records of an iterable. It closes only a file that it has
+    opened.
 
     A `LoadBatch` is a file that the web server has read already.
     """
@@ -338,7 +367,7 @@ def _open_source(source: Source, format: str) -> Iterator[Iterator[Record] | Loa
         elif isinstance(source, str | PathLike) or hasattr(source, "read"):
             format = formats.format_of(format, _name_of(source))
             file = files.enter_context(open(source, "rb")) if isinstance(source, str | PathLike) else source
-            yield formats.reader(format, cast(IO[bytes], file))
+            yield _OpenFile(format, cast(IO[bytes], file))
         else:
             yield (from_dict(line, row) for line, row in enumerate(source, 1))
 

@@ -7,7 +7,9 @@ import io
 import json
 import os
 import re
+import signal
 import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Iterator
@@ -19,19 +21,20 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from tests.support.bulk import PEOPLE_TYPES, SPELLINGS
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.logs import log_errors
 from tests.support.rest import ApiClient, check_problem, http_client
-from tests.support.tiers import sampled
-from tests.support.waiting import TIMEOUT_S
+from tests.support.tiers import long, sampled
+from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster, aio
-from txstore.client.bulk.layout import FORMATS
-from txstore.errors import BadRequest, KeyReused, NotFound, StoreError
+from txstore.client.bulk.layout import FORMATS, MEDIA_TYPES
+from txstore.client.bulk.options import LoadOptions
+from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import Request, Statement, StatementContext
-from txstore.server.api.endpoints.rows import TYPES
 
 VALUES = {
     "SMALLINT": ["-32768"],
@@ -137,7 +140,13 @@ def test_keys_stay_sequences_continue_and_generated_columns_are_computed(client:
     client.load(copy, unloaded(client, first, format), format)
     client.load(copy, [{"id": -1, "down": 5, 'a "b", c': 1}])
     client.load(copy, [{}])
-    assert texts(client, copy) == ["(-1,1,none,5,-2)", "(1,1,,-1,2)", '(2,2,"",-3,4)', "(3,3,,-5,6)", "(4,4,none,-7,8)"]
+    assert texts(client, copy) == [
+        "(-1,1,none,5,-2)",
+        "(1,1,,-1,2)",
+        '(2,2,"",-3,4)',
+        "(3,3,none,-5,6)",
+        "(4,4,none,-7,8)",
+    ]
 
 
 def test_parquet_has_typed_columns_unless_a_late_value_needs_text(
@@ -188,6 +197,92 @@ def test_a_value_is_read_as_its_declared_type_reads_it(client: Cluster) -> None:
         client.load(name, [{"c7": {"lost": 1}}])
 
 
+def test_the_same_file_in_many_spellings_loads_equal_rows(client: Cluster) -> None:
+    columns = ", ".join(f"{name} {type}" for name, type in PEOPLE_TYPES.items())
+    name = table(client, f"({columns}, PRIMARY KEY (id))")
+    for spelling, (format, data, options) in SPELLINGS.items():
+        client.load(name, io.BytesIO(data), format, options=LoadOptions(**options))
+        rows = client.execute(f"DELETE FROM {name} AS t RETURNING t::text").rows
+        assert sorted(rows) == [['(1,"Zoë M",2024-03-04,1234.50,t,"late, again")'], ["(2,Bob,2023-11-02,-7.25,f,)"]], (
+            spelling
+        )
+
+
+@pytest.mark.parametrize(
+    ("last_line", "option"), [(b"03.04.2026,1,", "--date-order"), (b',"1,5",', "--decimal"), (b",1,\xeb", "--encoding")]
+)
+def test_a_file_that_is_ambiguous_at_its_end_stores_nothing(client: Cluster, last_line: bytes, option: str) -> None:
+    name = table(client, "(due DATE, amount NUMERIC, note TEXT)")
+    data = b"due,amount,note\n" + b"2026-01-02,1,x\n" * 2_000 + last_line
+    with pytest.raises(BadRequest, match=f"^line 2002: .*{option}.*; no row is committed$"):
+        client.load(name, io.BytesIO(data), "csv", batch_rows=10)
+    assert texts(client, name) == []
+
+
+@pytest.mark.parametrize("batch_rows", [0, 2])
+def test_a_missing_key_gets_the_default_in_any_line(client: Cluster, batch_rows: int) -> None:
+    client.execute(f"CREATE DOMAIN level{batch_rows} AS INT DEFAULT 3")
+    columns = f"n INT, id INT GENERATED ALWAYS AS IDENTITY, note VARCHAR(4) DEFAULT 'none', level level{batch_rows}"
+    name = table(client, f"({columns})")
+    rows = [{"n": 1}, {"n": 2, "note": "\\D", "level": 1}, {"note": None, "id": 50, "n": 3}, {"n": 4, "level": None}]
+    key = uuid4()
+    client.load(name, rows, batch_rows=batch_rows, idempotency_key=key)
+    client.load(name, rows, batch_rows=batch_rows and 3, idempotency_key=key)
+    found = client.query(f"SELECT id, note, level FROM {name} ORDER BY n")
+    assert [row[1:] for row in found] == [["none", 3], ["\\D", 1], [None, 3], ["none", None]]
+    assert found[2][0] == 50
+    assert len({row[0] for row in found}) == 4
+    assert client.execute(f"INSERT INTO {name} DEFAULT VALUES RETURNING id").rows[0][0] > 50
+
+
+def test_a_load_and_rest_use_the_settings_of_their_database(client: Cluster, api: ApiClient) -> None:
+    client.execute("CREATE DATABASE german")
+    german = client.in_database("german")
+    for setting in ("timezone = 'Europe/Berlin'", "datestyle = German", "search_path = sales, public"):
+        client.execute(f"ALTER DATABASE german SET {setting}")
+    german.execute("CREATE SCHEMA sales")
+    german.execute("CREATE TABLE t (way TEXT)")
+
+    def rest(sql: str, *params: object) -> Any:
+        body = json.dumps({"statements": [{"sql": sql, "params": params}], "timeout_ms": 60_000})
+        response = api.request("POST", "/api/v1/transactions?dbname=german", body.encode())
+        assert response.status == 200, response.body
+        return response.body["results"][0]["rows"]
+
+    rest("CREATE TABLE t (way TEXT PRIMARY KEY, due DATE, paid TIMESTAMPTZ)")
+    rest("INSERT INTO t VALUES ('text', '03/04/2026', '2026-07-01 00:30')")
+    rest("INSERT INTO t VALUES ('parameters', $1, $2)", "2026-04-03", "2026-06-30T22:30:00Z")
+    german.load("t", io.BytesIO(b"way,due,paid\nload,03/04/2026,2026-07-01 00:30"), "csv")
+    american = io.BytesIO(b"way,due,paid\noption,04/03/2026,2026-07-01 00:30")
+    german.load("t", american, "csv", options=LoadOptions(date_order="mdy"))
+    upload = b"way;due;paid\nupload;26.04.03;2026-07-01 00:30"
+    assert (
+        api.request("POST", "/api/v1/rows/t?dbname=german&date_order=ymd", upload, Content_Type="text/csv").status
+        == 200
+    )
+    stored = german.query("SELECT due::text, paid::text, count(*) FROM sales.t GROUP BY 1, 2")
+    assert stored[:] == [["2026-04-03", "2026-06-30 22:30:00+00", 5]]
+    assert unloaded(german, "t", "csv").read().count(b",2026-04-03,2026-06-30 22:30:00+00\n") == 5
+
+    queries = [f"SELECT due, paid, ARRAY[paid], paid - due FROM sales.t {end}" for end in ("LIMIT 1", "GROUP BY 1, 2")]
+    in_berlin = [rest(sql)[0][:3] for sql in queries]
+    client.execute("ALTER DATABASE german RESET ALL")
+    german.execute("CREATE TABLE later (id INT)")
+    rest("TABLE later")
+    assert [rest(sql)[0][:3] for sql in queries] == in_berlin, "results keep their forms"
+    assert rest("TABLE t") == []
+    client.execute("DROP DATABASE german")
+
+
+def test_a_table_with_more_rows_than_a_sheet_is_refused_before_they_are_read(
+    client: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("txstore.client.loading.MAX_SHEET_ROWS", 10)
+    with pytest.raises(TooLarge, match="choose another format"):
+        client.unload("every_type", tmp_path / "all.xlsx")
+    assert os.listdir(tmp_path) == []
+
+
 # -- errors and repeats
 
 
@@ -215,7 +310,6 @@ def staff(client: Cluster) -> str:
         ("55,\0,1,", "22P05"),
         ("55,m55,1", "22P04"),
         ("55,m\r55,1,", "22P04"),
-        ("55,\udcff,1,", "22021"),
     ],
 )
 def test_an_error_names_its_line_and_the_load_can_continue(
@@ -251,7 +345,7 @@ def test_a_load_continues_with_batches_of_another_size_but_not_with_other_rows(
 
 def test_no_value_is_dropped_silently(client: Cluster) -> None:
     name = table(client, "(a INT, b INT, c INT DEFAULT 7)")
-    for second, message in (({"d": 1}, "has no column 'd'"), ({"c": 1}, "leaves the column 'c' to its default")):
+    for second, message in (({"d": 1}, "has no column 'd'"), ({"c": 1, "C": 2}, "the column c is named twice")):
         with pytest.raises(StoreError, match=f"^line 2: .*{message}"):
             client.load(name, [{"a": 1}, second])
     client.load(name, [{"a": 1}, {"b": 2}])
@@ -348,6 +442,33 @@ def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_p
     assert web.manage("unload", name, "-", "--format", "csv") == file.read_text() + "\n"
 
 
+@pytest.mark.parametrize(
+    ("number", "is_emptied"), [(signal.SIGKILL, False), long(signal.SIGTERM, False), long(signal.SIGHUP, True)]
+)
+def test_a_command_that_a_signal_has_stopped_stores_each_row_once_when_it_runs_again(
+    client: Cluster, web: WebServer, local_cluster: LocalCluster, tmp_path: Path, number: int, is_emptied: bool
+) -> None:
+    name = table(client, "(n INT)")
+    file = tmp_path / "numbers.csv"
+    file.write_text("n\n" + "".join(f"{n}\n" for n in range(1_000)))
+    command = [sys.executable, ROOT / "manage.py", "load", name, file, "--batch-rows", "1"]
+    environment = {**os.environ, "TXSTORE_HOME": str(local_cluster.directory)}
+    with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as load:
+        eventually(lambda: len(texts(client, name)) > 2, "the first batches")
+        load.send_signal(number)
+        assert ("To continue" in load.communicate()[1]) == (number != signal.SIGKILL)
+    if is_emptied:
+        eventually(lambda: not client.execute(f"DELETE FROM {name}").row_count, "the last batch")
+    assert ("Continuing" in web.manage("load", name, str(file))) != is_emptied
+    assert client.query(f"SELECT count(*), count(DISTINCT n) FROM {name}")[0] == [1_000, 1_000]
+    assert web.manage("load", name, str(file)).startswith("Loaded 1,000 rows"), "a finished load may be repeated"
+
+
+def test_the_command_says_that_a_file_has_no_rows(client: Cluster, web: WebServer, tmp_path: Path) -> None:
+    (file := tmp_path / "empty.csv").touch()
+    assert "The file has no rows." in web.manage("load", "every_type", str(file))
+
+
 def test_a_repeated_command_counts_only_the_rows_that_it_adds(client: Cluster, web: WebServer, tmp_path: Path) -> None:
     name = table(client, "(id INT PRIMARY KEY)")
     key = uuid4()
@@ -406,7 +527,7 @@ def test_rest_refuses_files_that_would_hurt_others(
         ("csv", b"," * 4_000_000, 400),
         ("jsonl", b'{"a":' + b"[" * 60_000, 400),
     ):
-        response = api.request("POST", f"/api/v1/rows/{name}", data, Content_Type=TYPES[format])
+        response = api.request("POST", f"/api/v1/rows/{name}", data, Content_Type=MEDIA_TYPES[format])
         check_problem(response, status, "too_large" if status == 413 else "bad_request")
     check_problem(api.request("POST", f"/api/v1/rows/{name}", b"{}"), 415, "unsupported_media_type")
     check_problem(api.request("GET", "/api/v1/rows/nowhere"), 404, "not_found")

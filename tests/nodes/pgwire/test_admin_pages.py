@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import html
+import io
 import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from typing import Any
 from uuid import uuid4
 
+import openpyxl
 import psycopg
 import pytest
 from django.contrib.auth.models import Permission, User
@@ -82,6 +85,21 @@ def test_the_console_has_only_the_rights_of_its_user(cluster: Cluster) -> None:
         assert "did not happen. the user may-read may not write" in text_of(run(staff("read"), sql))
     assert "are reserved for the store" in text_of(run(writer, "CREATE TABLE txstore_mine (id INT)"))
     assert text_of(run(staff("read"), "SELECT current_user, count(*) FROM owners")).count("may-read 500") == 1
+
+
+def test_the_console_exports_the_whole_result_of_a_query_and_never_writes(cluster: Cluster) -> None:
+    writer = staff("read", "write")
+
+    def export(sql: str) -> Any:
+        return writer.post("/admin/console/", {"sql": sql, "nonce": uuid4(), "export": "xlsx"})
+
+    response = export("SELECT id, '=1+1' AS note, 1.50 AS price, DATE '2026-04-03' AS due FROM owners ORDER BY id")
+    rows = list(openpyxl.load_workbook(io.BytesIO(response.content), data_only=True).active.values)
+    assert rows[0] == ("id", "note", "price", "due")
+    assert rows[-1] == (500, "=1+1", 1.5, datetime.fromisoformat("2026-04-03"))
+    assert len(rows) == 501
+    for sql in ("DELETE FROM pets", "WITH d AS (DELETE FROM pets) SELECT 1", "SELECT 1; SELECT 2", "TABLE nowhere"):
+        assert "did not happen" in text_of(export(sql))
 
 
 def test_system_tables_are_closed_even_to_a_superuser(cluster: Cluster, admin_client: Client) -> None:

@@ -11,33 +11,24 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.pgwire.copy_formats import CopyFormatName, CopyOptions, CsvFormat
-from nodes.pgwire.encodings import UTF8
+from tests.support.bulk import copy_format, layout_of, read_rows
 from txstore.client.bulk import formats, records
-from txstore.client.bulk.batches import batches
 from txstore.client.bulk.layout import TableLayout
+from txstore.client.bulk.options import DEFAULT_OPTIONS
+from txstore.client.bulk.spellings import Respeller
 from txstore.errors import NotSupported, StoreError
 
-LAYOUT = TableLayout("t", [["t", name, name, "text", "text", False, False, None, None, None, None] for name in "ab"])
-TEXTS = st.text('",\r\n\\. x\ufeff\u2028', max_size=5)
-
-
-def copy_format() -> CsvFormat:
-    return CsvFormat(CopyOptions(UTF8, CopyFormatName.CSV))
+LAYOUT = layout_of(a="text", b="text")
+TEXTS = st.text('",\r\n\\.D; x\ufeff\u2028', max_size=5)
 
 
 def read(format: str, data: bytes, layout: TableLayout = LAYOUT) -> list[tuple[int, Any]]:
     """Returns the line of each row, and the values that COPY reads for it."""
-    return [
-        (row.line, *copy_format().read(bytearray(row.text + b"\n"), is_last=True))
-        for batch in batches(layout, formats.reader(format, io.BytesIO(data)), skip=0, max_rows=0)
-        for row in batch.rows
-    ]
+    return read_rows(format, data, layout)
 
 
 def one_column(type: str) -> TableLayout:
-    parts = f'[["{type}", "", "{type.removesuffix("[]")}"]]' if type.endswith("[]") else None
-    return TableLayout("t", [["t", "a", "a", type, type, False, False, None, None, None, parts]])
+    return layout_of(a=type)
 
 
 @given(st.lists(st.lists(TEXTS | st.none(), min_size=2, max_size=2)))
@@ -50,6 +41,17 @@ def test_what_copy_has_written_is_read_again(rows: list[list[str | None]]) -> No
 def test_a_file_from_a_spreadsheet_is_read() -> None:
     data = b'\xef\xbb\xbf"a",b\r\n"1\r\n2",\r\n\r\n"",3'
     assert read("csv", data) == [(2, ["1\r\n2", None]), (5, ["", "3"])]
+
+
+def test_a_quote_within_a_field_is_part_of_it() -> None:
+    assert read("csv", b'a,b\n5" nail,x\n6" nail,y\n') == [(2, ['5" nail', "x"]), (3, ['6" nail', "y"])]
+
+
+def test_a_quoted_field_may_be_long_but_not_endless() -> None:
+    text = "x" * 200_000
+    assert read("csv", f'a,b\n"{text}",\n'.encode()) == [(2, [text, None])]
+    with pytest.raises(StoreError, match="field larger than field limit"):
+        read("csv", b'a\n"' + (b"x" * 1_000_000 + b"\n") * 35 + b'"')
 
 
 def test_in_one_column_an_empty_line_is_null_and_no_value_ends_the_data() -> None:
@@ -77,13 +79,12 @@ def test_a_list_is_an_array_only_in_a_column_of_arrays(type: str, json: str, tex
         ("csv", b"a,a\n", 1),
         ("csv", b"a,b\n1,2\n1,2,3\n", 3),
         ("csv", b'a,b\n1,"2\n3,4\n', 2),
-        ("csv", b'a,b\n5" nail,x\n6" nail,y\n', 2),
+        ("csv", b'a,b\n"5" nail,x\n', 2),
         ("csv", b"b,a\nx\r,1\n", 2),
-        ("csv", b"a\n\\.\r\r\n", 2),
-        ("csv", b"a,b\r1,2\r", 1),
+        ("csv", b"a,b,\n1,2,3\n", 2),
+        ("csv", b"1,2\na,b\n", 2),
         ("csv", b"a,\xff\n", 1),
         ("csv", b"a\n" + b"x" * 101, 2),
-        ("csv", b'a\n"' + b"x\n" * 101 + b'"', 2),
         ("jsonl", b'{"a": 1}\n\n[1]\n', 3),
         ("jsonl", b'{"a": 1}, {"a": 2}\n', 1),
         ("jsonl", b'{"a": "\xff"}\n', 1),
@@ -92,7 +93,7 @@ def test_a_list_is_an_array_only_in_a_column_of_arrays(type: str, json: str, tex
 def test_a_line_that_cannot_be_read_is_named(
     format: str, data: bytes, line: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(records, "MAX_LINE_BYTES", 100)
+    monkeypatch.setattr(records, "MAX_LINE_CHARACTERS", 100)
     with pytest.raises(StoreError) as refused:
         read(format, data)
     assert refused.value.info.detail["line"] == line
@@ -107,10 +108,11 @@ def test_parquet_is_read_only_by_the_calling_thread() -> None:
             threads.add(threading.get_ident())
             return super().read(size)
 
-    writer = formats.parquet().ParquetWriter(LAYOUT, file := WatchedFile())
+    writer = formats.optional("parquet").ParquetWriter(LAYOUT, file := WatchedFile())
     writer.add([["one", "two"]])
     writer.close()
-    assert [bytes(record.values["b"]) for record in formats.reader("parquet", file)] == [b'"two"']
+    found = formats.reader("parquet", file, Respeller(LAYOUT, DEFAULT_OPTIONS))
+    assert [bytes(record.values[1]) for record in found] == [b'"two"']
     assert threads == {threading.get_ident()}
 
 

@@ -1,86 +1,140 @@
-"""Turns records into lines of CSV, and groups these into batches, each of which one COPY loads."""
+"""Turns records into lines of CSV, and groups these into batches, each of which one COPY loads.
+
+The first record decides which columns the COPY has. If a later one names another, that is appended, and the rows
+without a value for it ask for its default. So a row's line does not depend on where its batch begins.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain, islice
 from typing import NamedTuple
 
-from msgspec import Raw
+from msgspec import Struct
 
-from txstore.client.bulk.layout import ColumnLayout, TableLayout, TypeParts, advance_sequence_sql
+from txstore.client.bulk.layout import ColumnLayout, TableLayout, advance_sequence_sql
 from txstore.client.bulk.records import Record, parse_error
 from txstore.client.bulk.values import field_of, quoted
-from txstore.errors import BadRequest
 from txstore.protocol.requests import Statement
 
 BATCH_ROWS = 5_000
 BATCH_BYTES = 1 << 20
+DEFAULT = "\\D"  # without quotes, this field stands for the column's default
 
 
-class CopyRow(NamedTuple):
+class CopyRow(Struct, array_like=True, gc=False):
     """One row for COPY. `line` is where it begins in its file, and `text` is its CSV without the line end.
 
-    `serials` repeats the fields of the columns that have sequences.
+    It has fields for the first `width` columns of its batch. `serials` repeats those of the columns with sequences.
     """
 
     line: int
     text: bytes
-    serials: list[bytes]
+    width: int
+    serials: list[str]
 
 
 class LoadBatch(NamedTuple):
-    """The rows that one transaction of a load inserts. `advance_sqls` has a statement for each of their `serials`."""
+    """The rows that one transaction of a load inserts into the `columns` of the table with the SQL name `table`."""
 
-    copy_sql: str
-    advance_sqls: list[str]
+    table: str
+    columns: list[ColumnLayout]
     rows: list[CopyRow]
+    date_order: str = ""
 
     def statements(self) -> list[Statement]:
         """Returns the COPY, and the statements that move the sequences, so that later inserts repeat no value."""
-        statements = [Statement(self.copy_sql, [b"".join([row.text + b"\n" for row in self.rows])], is_copy=True)]
-        for index, sql in enumerate(self.advance_sqls):
+        statements = [self.copy()]
+        serials = [column for column in self.columns[: self.rows[-1].width] if column.sequence]
+        for index, column in enumerate(serials):
             # COPY runs first, and refuses a field that is no integer.
-            values = b",".join([row.serials[index] for row in self.rows if row.serials[index]])
-            statements.append(Statement(sql, [values.replace(b'"', b"").decode(errors="replace")]))
+            fields = [row.serials[index] for row in self.rows if index < len(row.serials)]
+            values = ",".join([field for field in fields if field not in ("", DEFAULT)]).replace('"', "")
+            statements.append(Statement(advance_sequence_sql(column), [values], settings=()))
         return statements
 
+    def copy(self) -> Statement:
+        width = self.rows[-1].width
+        data = b"".join([row.text + b"\n" if row.width == width else _padded(row, width) for row in self.rows])
+        names = f"({', '.join(column.sql for column in self.columns[:width])})" if width else ""
+        default = f", DEFAULT '{DEFAULT}'" if DEFAULT.encode() in data else ""
+        settings = (("datestyle", self.date_order),) if self.date_order else ()
+        sql = f"COPY {self.table} {names} FROM STDIN (FORMAT csv{default})"
+        return Statement(sql, [data], is_copy=True, settings=settings)
 
-def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows: int) -> Iterator[LoadBatch]:
+
+def _padded(row: CopyRow, width: int) -> bytes:
+    """Returns the row's line, with defaults for the columns that later rows have added."""
+    return b",".join([row.text] * bool(row.width) + [DEFAULT.encode()] * (width - row.width)) + b"\n"
+
+
+def batches(
+    layout: TableLayout, records: Iterator[Record], skip: int, max_rows: int, date_order: str = ""
+) -> Iterator[LoadBatch]:
     """Groups the records after the first `skip` into batches of up to `max_rows` rows and about BATCH_BYTES.
 
-    If `max_rows` is 0, there is only one batch. The first record decides which columns get their defaults.
+    If `max_rows` is 0, there is only one batch. `date_order` is as in `LoadOptions`.
     """
-    first = next(records, None)
-    if first is None:
-        return
-    loaded = layout.loaded(first.values)
-    names = {column.name for column in loaded}
-    columns = [column for column in loaded if not column.is_generated]
-    serial_indexes = [index for index, column in enumerate(columns) if column.sequence]
-    copy_sql = layout.copy_from_sql(columns)
-    advance_sqls = [advance_sequence_sql(columns[index]) for index in serial_indexes]
+    encoder = _RowEncoder(layout)
     rows = list[CopyRow]()
     size = 0
-    for record in islice(chain([first], records), skip, None):
-        if not names.issuperset(record.values):
-            raise _unloaded_column(layout, record, next(name for name in record.values if name not in names))
-        fields = _fields(record, columns, layout.parts)
-        text = b",".join(fields)
-        if text == b"\\.":  # without quotes, this line would end the data of COPY
-            text = quoted(text)
-        if max_rows and rows and size + len(text) > BATCH_BYTES:
-            yield LoadBatch(copy_sql, advance_sqls, rows)
+    for count, record in enumerate(records):
+        if record.names != encoder.names:
+            encoder.follow(record)
+        if count < skip:
+            continue
+        row = encoder.row(record)
+        if max_rows and rows and size + len(row.text) > BATCH_BYTES:
+            yield LoadBatch(layout.sql_name, encoder.columns, rows, date_order)
             rows = []
             size = 0
-        rows.append(CopyRow(record.line, text, [fields[index] for index in serial_indexes]))
-        size += len(text)
+        rows.append(row)
+        size += len(row.text)
         if len(rows) == max_rows:
-            yield LoadBatch(copy_sql, advance_sqls, rows)
+            yield LoadBatch(layout.sql_name, encoder.columns, rows, date_order)
             rows = []
             size = 0
     if rows:
-        yield LoadBatch(copy_sql, advance_sqls, rows)
+        yield LoadBatch(layout.sql_name, encoder.columns, rows, date_order)
+
+
+class _RowEncoder:
+    """Makes the rows for COPY from records that have the columns `names`. The COPY has the `columns`."""
+
+    def __init__(self, layout: TableLayout) -> None:
+        self.names: tuple[str, ...] | None = None
+        self.columns = list[ColumnLayout]()
+        self._layout = layout
+        self._sources = list[tuple[int, ColumnLayout]]()  # each column with its index in a record, or -1
+        self._serial_indexes = list[int]()
+
+    def follow(self, record: Record) -> None:
+        """Prepares for records with the names of this one. Raises BadRequest if the table lacks one."""
+        self.names = record.names
+        indexes = {name: index for index, name in enumerate(self._layout.names_for(record.names, record.line))}
+        known = {column.name for column in self.columns}
+        self.columns = self.columns + [column for column in self._layout.loaded(indexes) if column.name not in known]
+        self._sources = [(indexes.get(column.name, -1), column) for column in self.columns]
+        self._serial_indexes = [index for index, column in enumerate(self.columns) if column.sequence]
+
+    def row(self, record: Record) -> CopyRow:
+        values = record.values
+        fields = []
+        try:
+            for index, column in self._sources:
+                if index < 0:
+                    fields.append(DEFAULT if column.has_default else "")
+                elif (value := values[index]) is None:
+                    fields.append("")
+                elif not isinstance(value, str):
+                    fields.append(field_of(value, column.base, self._layout.parts))
+                elif not value or "," in value or '"' in value or "\n" in value or "\r" in value or value == DEFAULT:
+                    fields.append(quoted(value))
+                else:
+                    fields.append(value)
+            text = ",".join(fields).encode()
+        except (ValueError, RecursionError) as error:
+            raise parse_error(record.line, f"no column holds such a value: {error}") from None
+        return CopyRow(record.line, text, len(fields), [fields[index] for index in self._serial_indexes])
 
 
 class PendingBatches:
@@ -101,26 +155,7 @@ class PendingBatches:
         rows = list(batch.rows)
         while len(rows) < row_count and (following := self.take()):
             rows += following.rows
+            batch = following  # it has all columns of the earlier ones
         if rest := rows[row_count:]:
             self._rest = batch._replace(rows=rest)
         return batch._replace(rows=rows[:row_count])
-
-
-def _unloaded_column(layout: TableLayout, record: Record, name: str) -> BadRequest:
-    """Returns the error for a value that would be dropped, because the COPY lacks its column."""
-    message = f"the table {layout.name} has no column {name!r:.80}"
-    if any(column.name == name for column in layout.columns):
-        message = f"the first row leaves the column {name!r} to its default, so all other rows must do that too"
-    return BadRequest(message, sqlstate="42703", detail={"line": record.line})
-
-
-def _fields(record: Record, columns: list[ColumnLayout], parts: TypeParts) -> list[bytes]:
-    """Returns a field of CSV for each of the columns. It is empty for NULL."""
-    fields = []
-    try:
-        for column in columns:
-            value = record.values.get(column.name, b"")
-            fields.append(field_of(bytes(value), column.base, parts) if isinstance(value, Raw) else value)
-    except (ValueError, RecursionError) as error:
-        raise parse_error(record.line, f"no column holds such a value: {error}") from None
-    return fields

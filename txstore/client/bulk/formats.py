@@ -7,20 +7,24 @@ import importlib
 import io
 import re
 from collections.abc import Iterator
-from itertools import accumulate
+from itertools import accumulate, islice
 from pathlib import PurePath
 from types import ModuleType
 from typing import IO, Protocol, cast
 
 import msgspec
 
+from txstore.client.bulk.batches import BATCH_ROWS
+from txstore.client.bulk.grids import from_csv
 from txstore.client.bulk.layout import FORMATS, FileFormat, TableLayout
-from txstore.client.bulk.records import Record, from_csv, from_json_lines
-from txstore.errors import BadRequest, NotSupported
+from txstore.client.bulk.records import Record, from_json_lines
+from txstore.client.bulk.spellings import Respeller
+from txstore.errors import BadRequest, NotSupported, StoreError
 from txstore.protocol.requests import Value
 
 MAX_DEPTH = 900  # the JSON reader of a later load would fail at Python's recursion limit, which is 1,000
 
+_OTHER_SUFFIXES = {"ndjson": FileFormat.JSON_LINES, "tsv": FileFormat.CSV}
 # This matches everything in a JSON text but the brackets of its arrays and objects.
 _NOT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
 
@@ -41,31 +45,63 @@ class Writer(Protocol):
 def format_of(format: str, name: object) -> FileFormat:
     """Returns the given format, or else that of the file's name. Raises BadRequest."""
     suffix = PurePath(str(name)).suffix[1:].lower()
-    chosen = format or (FileFormat.JSON_LINES if suffix == "ndjson" else suffix)
+    chosen = format or _OTHER_SUFFIXES.get(suffix, suffix)
     if chosen not in FORMATS:
         raise BadRequest(f"name the file's format, which is one of {', '.join(FORMATS)}; nothing was asked")
     return FileFormat(chosen)
 
 
-def reader(format: FileFormat, file: IO[bytes]) -> Iterator[Record]:
-    """Returns the records of a file in this format."""
-    if format == FileFormat.PARQUET:
-        return cast(Iterator[Record], parquet().from_parquet(file))
-    return from_csv(file) if format == FileFormat.CSV else from_json_lines(file)
+def reader(format: FileFormat, file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
+    """Returns the records of a file in this format, with values that PostgreSQL reads as they are meant."""
+    match format:
+        case FileFormat.CSV:
+            return from_csv(file, respeller)
+        case FileFormat.JSON_LINES:
+            return respeller.respelled(from_json_lines(file, respeller.options.encoding))
+        case FileFormat.PARQUET:
+            return cast(Iterator[Record], optional(format).from_parquet(file, respeller))
+        case FileFormat.XLSX:
+            return cast(Iterator[Record], optional(format).from_xlsx(file, respeller))
+
+
+def read_ahead(format: FileFormat, file: IO[bytes], respeller: Respeller) -> Iterator[None]:
+    """Reads a whole file before its load, and raises the first error that an option would settle. It yields after every
+    BATCH_ROWS rows, so that an event loop can do other work.
+
+    It leaves any other error to the load, which first commits the rows before it. A pipe cannot be read twice, and the
+    columns of Parquet have types.
+    """
+    if format == FileFormat.PARQUET or not file.seekable():
+        return
+    start = file.tell()
+    try:
+        for _ in islice(reader(format, file, respeller), BATCH_ROWS, None, BATCH_ROWS):
+            yield
+    except StoreError as error:
+        if error.info.detail.get("is_ambiguous"):
+            raise
+    file.seek(start)
 
 
 def writer(format: FileFormat, layout: TableLayout, file: IO[bytes]) -> Writer:
-    if format == FileFormat.PARQUET:
-        return cast(Writer, parquet().ParquetWriter(layout, file))
-    return _Csv(layout, file) if format == FileFormat.CSV else _JsonLines(layout, file)
+    match format:
+        case FileFormat.CSV:
+            return _Csv(layout, file)
+        case FileFormat.JSON_LINES:
+            return _JsonLines(layout, file)
+        case FileFormat.PARQUET:
+            return cast(Writer, optional(format).ParquetWriter(layout, file))
+        case FileFormat.XLSX:
+            columns = [(column.name, column.base) for column in layout.columns]
+            return cast(Writer, optional(format).SheetWriter(columns, file))
 
 
-def parquet() -> ModuleType:
-    """Imports the module for Parquet. Raises NotSupported if pyarrow is not installed."""
+def optional(format: FileFormat) -> ModuleType:
+    """Imports the module for Parquet or for .xlsx. Raises NotSupported if its packages are not installed."""
     try:
-        return importlib.import_module("txstore.client.bulk.parquet")
+        return importlib.import_module(f"txstore.client.bulk.{format}")
     except ModuleNotFoundError as error:
-        raise NotSupported("Parquet needs the package pyarrow: pip install 'txstore[parquet]'") from error
+        raise NotSupported(f".{format} needs the package {error.name}: pip install 'txstore[{format}]'") from error
 
 
 class _Csv:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable
 from enum import StrEnum
 from typing import NamedTuple
 
 from msgspec import json
 
-from txstore.errors import NotFound
+from txstore.errors import BadRequest, NotFound, TooLarge
 from txstore.protocol.requests import Statement, Value
 
 
@@ -18,18 +19,27 @@ class FileFormat(StrEnum):
     CSV = "csv"
     JSON_LINES = "jsonl"
     PARQUET = "parquet"
+    XLSX = "xlsx"
 
 
+MEDIA_TYPES = {
+    FileFormat.CSV: "text/csv",
+    FileFormat.JSON_LINES: "application/x-ndjson",
+    FileFormat.PARQUET: "application/vnd.apache.parquet",
+    FileFormat.XLSX: "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
+}
 FORMATS = tuple(format.value for format in FileFormat)  # as users type them
 # A page of an unload has at most this many rows, and at most this many values.
 PAGE_ROWS = 20_000
 PAGE_VALUES = 200_000
+MAX_SHEET_ROWS = (1 << 20) - 1  # a sheet of .xlsx has this many below its header
 MAX_BOOLEANS = 1 << 20  # a longer array of booleans is unloaded to JSON lines as a text
 
 # This returns a row for each column of the table or view named $1: the table's name in SQL, and then the fields of
 # ColumnLayout. A table without columns gives one row, whose column name is NULL. The first CASE gives the `base`
 # 'bpchar' to a CHAR without any length, even through domains, because `_output_expression` must keep its spaces. The
-# last value of the first row lists the table's `TypeParts` in JSON, each as a type, a part's name, and its type.
+# last value of the first row lists the table's `TypeParts` in JSON, each as a type, a part's name, and its type. The
+# value before it shows the order in which dates are read. A name without a schema is sought on the search path.
 # A dropped column or field has no base type.
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
     CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
@@ -39,6 +49,7 @@ DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname)
         ELSE format_type(pg_basetype(atttypid), NULL) END, attgenerated <> '',
     atthasdef OR attidentity <> '' OR typdefaultbin IS NOT NULL,
     seqrelid::regclass::text, seqincrement > 0, CASE WHEN seqincrement > 0 THEN seqmax ELSE seqmin END,
+    attnotnull, to_char('01/02/03'::date, 'MM DD'),
     CASE WHEN row_number() OVER (ORDER BY attnum) = 1 THEN (
         WITH RECURSIVE parts (whole, number, name, id) AS (
             SELECT NULL::oid, 0, ''::name, pg_basetype(atttypid) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0
@@ -56,11 +67,16 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
         replace(substring(pg_get_expr(adbin, adrelid) FROM '^nextval\(''(.*)''::regclass\)$'), '''''', ''''),
         pg_get_serial_sequence(c.oid::regclass::text, attname)))
 WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_schema')
-    AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
+    AND CASE WHEN relname = $1::text THEN pg_table_is_visible(c.oid) ELSE nspname || '.' || relname = $1::text END
 ORDER BY attnum"""
 
+_DATE_ORDERS = {"01 02": "mdy", "02 01": "dmy", "02 03": "ymd"}
+
 JSON_TYPES = ("json", "jsonb")
-_PLAIN = ("boolean", "smallint", "integer", "bigint", "real", "double precision", "text", "character varying")
+INTEGER_TYPES = ("smallint", "integer", "bigint")
+FLOAT_TYPES = ("real", "double precision")
+NUMBER_TYPES = (*INTEGER_TYPES, *FLOAT_TYPES, "numeric")
+_PLAIN = ("boolean", *INTEGER_TYPES, *FLOAT_TYPES, "text", "character varying")
 _TIMES = ("timestamp without time zone", "timestamp with time zone")
 
 TypeParts = dict[str, dict[str, str]]
@@ -73,7 +89,7 @@ class ColumnLayout(NamedTuple):
 
     `sql` is its name with the quotes that SQL needs. `type` is its declared type, and `base` is that without domains
     and lengths. If its default comes from a `sequence`, `is_ascending` and `end` are that sequence's direction and last
-    possible value. Otherwise all three are None.
+    possible value. Otherwise all three are None. It `is_required` if it is NOT NULL.
     """
 
     name: str
@@ -85,6 +101,20 @@ class ColumnLayout(NamedTuple):
     sequence: str | None
     is_ascending: bool | None
     end: int | None
+    is_required: bool
+
+
+def describe(table: str) -> Statement:
+    """Returns DESCRIBE for a table's name as a user gives it, under the settings of its database."""
+    return Statement(DESCRIBE, [table], settings=())
+
+
+def too_many_for_sheet() -> TooLarge:
+    return TooLarge(f"a sheet of .xlsx holds at most {MAX_SHEET_ROWS:,} rows: choose another format, or fewer rows")
+
+
+def _folded(name: str) -> str:
+    return re.sub(r"[\s_-]+", "_", name.strip().casefold())
 
 
 class TableLayout:
@@ -100,26 +130,50 @@ class TableLayout:
         self.name = name
         self.described = described
         self.sql_name = described[0][0]
-        self.columns = [ColumnLayout(*row[1:-1]) for row in described if row[1] is not None]
+        self.columns = [ColumnLayout(*row[1:-2]) for row in described if row[1] is not None]
+        self.by_name = {column.name: column for column in self.columns}
+        self._by_folded_name: dict[str, ColumnLayout | None] = {}  # None stands for several
+        for column in self.columns:
+            folded = _folded(column.name)
+            self._by_folded_name[folded] = None if folded in self._by_folded_name else column
+        self.date_order = _DATE_ORDERS[described[0][-2]]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(described))
         self.parts: TypeParts = {}
         for whole, part, type in json.decode(described[0][-1] or "[]"):
             self.parts.setdefault(whole, {})[part] = type
 
+    def find(self, name: str) -> ColumnLayout | None:
+        """Returns the column with this name, or else the only one whose name differs in letter case and spaces."""
+        return self.by_name.get(name) or self._by_folded_name.get(_folded(name))
+
+    def names_for(self, given: Iterable[str], line: int) -> tuple[str, ...]:
+        """Returns the name of the column that `find` gives for each name in a file's `line`. Raises BadRequest."""
+        names = dict[str, None]()
+        for name in given:
+            if (column := self.find(name)) is None:
+                problem = "several columns like" if _folded(name) in self._by_folded_name else "no column"
+                message = f"the table {self.name} has {problem} {name!r:.80}"
+                raise BadRequest(message, sqlstate="42703", detail={"line": line})
+            if column.name in names:
+                raise BadRequest(f"the column {column.name} is named twice", sqlstate="22P04", detail={"line": line})
+            names[column.name] = None
+        return tuple(names)
+
+    def contains(self, type: str, wanted: Collection[str]) -> bool:
+        """Returns whether a base type is one of the `wanted` ones, or has an element or a field that contains one."""
+        return type in wanted or any(self.contains(part, wanted) for part in self.parts.get(type, {}).values())
+
     def loaded(self, names: Collection[str]) -> list[ColumnLayout]:
         """Returns the columns that do not get their defaults when a file has the columns `names`.
 
-        Those are the named ones, the ones without a default, which become NULL, and the generated ones, whose values in
-        the file are ignored.
+        Those are the named ones, and the ones without a default, which become NULL. Generated ones are left out, so
+        their values in the file are ignored.
         """
         return [
-            column for column in self.columns if column.name in names or column.is_generated or not column.has_default
+            column
+            for column in self.columns
+            if not column.is_generated and (column.name in names or not column.has_default)
         ]
-
-    def copy_from_sql(self, columns: list[ColumnLayout]) -> str:
-        """Returns the COPY that loads lines of CSV into these columns."""
-        names = f"({', '.join(column.sql for column in columns)})" if columns else ""
-        return f"COPY {self.sql_name} {names} FROM STDIN (FORMAT csv)"
 
     def unload_statement(self, format: FileFormat) -> Statement:
         """Returns the statement whose pages a writer of that format takes.
@@ -129,9 +183,10 @@ class TableLayout:
         query = (
             f"SELECT {', '.join(_output_expression(column, format) for column in self.columns)} FROM {self.sql_name}"
         )
+        settings = (("timezone", "UTC"),)  # only the search path is the database's, as in `describe`
         if format == FileFormat.CSV:
-            return Statement(f"COPY ({query}) TO STDOUT (FORMAT csv)", is_copy=True)
-        return Statement(query)
+            return Statement(f"COPY ({query}) TO STDOUT (FORMAT csv)", is_copy=True, settings=settings)
+        return Statement(query, settings=settings)
 
 
 def advance_sequence_sql(column: ColumnLayout) -> str:

@@ -1,4 +1,4 @@
-"""Reads and writes Parquet with pyarrow, which is optional. Import this module through `formats.parquet`."""
+"""Reads and writes Parquet with pyarrow, which is optional. Import this module through `formats.optional`."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from msgspec import Raw
 
 from txstore.client.bulk.layout import ColumnLayout, TableLayout
 from txstore.client.bulk.records import Record, from_dict, parse_error
+from txstore.client.bulk.spellings import Respeller
 from txstore.protocol.requests import Value
 
 BATCH_ROWS = 1_000
 
+_UTC = (None, "UTC", "Etc/UTC", "+00:00")
+_BINARY_TESTS = (pa.types.is_binary, pa.types.is_large_binary, pa.types.is_fixed_size_binary, pa.types.is_binary_view)
 _TYPES = {
     "boolean": pa.bool_(),
     "smallint": pa.int16(),
@@ -29,31 +34,59 @@ _TYPES = {
 }
 
 
-def from_parquet(file: IO[bytes]) -> Iterator[Record]:
+def from_parquet(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
     """Yields the file's records, whose `line` is the number of the row. Raises BadRequest if the file is malformed."""
+    return respeller.respelled(_records(file, respeller.layout), json_strings="parse")  # as an unload writes them
+
+
+def _records(file: IO[bytes], layout: TableLayout) -> Iterator[Record]:
     line = 1
     try:
         # Arrow's threads are not used, because one that still holds a Python buffer at exit aborts the process (Arrow's
         # issue 34314).
-        for batch in pq.ParquetFile(file, pre_buffer=False).iter_batches(BATCH_ROWS, use_threads=False):
-            names = batch.schema.names
-            for row in zip(*map(_values, batch.columns), strict=True):
+        parquet = pq.ParquetFile(file, pre_buffer=False)
+        names = layout.names_for(parquet.schema_arrow.names, line)
+        for batch in parquet.iter_batches(BATCH_ROWS, use_threads=False):
+            columns = [_values(batch.column(index), layout.by_name[name]) for index, name in enumerate(names)]
+            for row in zip(*columns, strict=True):
                 yield from_dict(line, dict(zip(names, row, strict=True)))
                 line += 1
     except MemoryError:  # Arrow's own is also an ArrowException, but is no sign of a malformed file
         raise
-    except (pa.ArrowException, OSError, ValueError, OverflowError) as error:
+    except (pa.ArrowException, OSError, ValueError, OverflowError, KeyError) as error:
         raise parse_error(line, f"the file cannot be read as Parquet: {error}") from None
 
 
-def _values(column: Any) -> Any:
-    """Returns an Arrow column's values as a list, with floats and timestamps as texts.
+def _values(array: Any, column: ColumnLayout) -> Any:
+    """Returns an Arrow array's values as a list. Raises ValueError if they would change their meaning in the column.
 
-    A text keeps nanoseconds. It also lets the float 1.0 into a column of integers, which matters because pandas stores
-    integers as floats if one is NULL.
+    Arrow prints floats and timestamps, which keeps a float's shortest digits, and nanoseconds.
     """
-    as_text = pa.types.is_floating(column.type) or pa.types.is_timestamp(column.type)
-    return (column.cast(pa.string()) if as_text else column).to_pylist()
+    if pa.types.is_dictionary(array.type):
+        array = array.dictionary_decode()
+    type = array.type
+    if not column.is_generated and array.null_count < len(array) and (loss := _loss(array, column.base)):
+        raise ValueError(f"its column {column.name} is {type}, and {column.type} would {loss}")
+    if pa.types.is_floating(type):  # JSON has no number for NaN and infinity
+        return [Raw(text) if text and text[-1].isdigit() else text for text in array.cast(pa.string()).to_pylist()]
+    return (array.cast(pa.string()) if pa.types.is_timestamp(type) else array).to_pylist(maps_as_pydicts="strict")
+
+
+def _loss(array: Any, base: str) -> str:
+    """Says what a column of the type `base` would do to values that PostgreSQL accepts for it, or returns ""."""
+    type = array.type
+    if any(test(type) for test in _BINARY_TESTS) and base != "bytea":
+        return "store its bytes as hexadecimal digits"
+    if pa.types.is_timestamp(type):
+        if base == "date" and not pc.all(pc.equal(pc.floor_temporal(array, unit="day"), array)).as_py():
+            return "drop the time of day"
+        if base.startswith("time "):
+            return "drop the date"
+        if base == "timestamp without time zone" and type.tz not in _UTC:
+            return "drop the time zone"
+    if (pa.types.is_integer(type) or pa.types.is_floating(type)) and base.startswith(("timestamp", "time ")):
+        return "read its digits as a date or a time"
+    return ""
 
 
 class ParquetWriter:

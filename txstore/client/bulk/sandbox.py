@@ -1,6 +1,7 @@
 """Reads a file that an untrusted client has sent, in a process with little memory, time and priority.
 
-A small Parquet file can unpack to gigabytes, and parsing holds the GIL. So a web server must not do either itself.
+A small Parquet or .xlsx file can unpack to gigabytes, and parsing holds the GIL. So a web server must not do
+either itself.
 """
 
 from __future__ import annotations
@@ -19,7 +20,9 @@ import msgspec
 from txstore.client.bulk import formats
 from txstore.client.bulk.batches import LoadBatch, batches
 from txstore.client.bulk.layout import FileFormat, TableLayout
+from txstore.client.bulk.options import LoadOptions
 from txstore.client.bulk.records import Record
+from txstore.client.bulk.spellings import Respeller
 from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -38,12 +41,13 @@ _log = logging.getLogger("txstore.api")
 _decode = msgspec.msgpack.Decoder(tuple[LoadBatch | None, ErrorInfo | None]).decode
 
 
-def read_in_process(layout: TableLayout, format: FileFormat, data: bytes) -> LoadBatch | None:
+def read_in_process(layout: TableLayout, format: FileFormat, data: bytes, options: LoadOptions) -> LoadBatch | None:
     """Parses a file's `data` in this process. Returns all rows as one batch, or None if there is no row.
 
     Raises the errors of the readers, and TooLarge above MAX_ROWS or MAX_BYTES.
     """
-    batch = next(batches(layout, _limited(formats.reader(format, io.BytesIO(data))), skip=0, max_rows=0), None)
+    records = _limited(formats.reader(format, io.BytesIO(data), Respeller(layout, options)))
+    batch = next(batches(layout, records, skip=0, max_rows=0, date_order=options.date_order), None)
     if batch is not None and sum(len(row.text) + 1 for row in batch.rows) > MAX_BYTES:
         raise TooLarge(_LIMITS)
     return batch
@@ -56,7 +60,7 @@ def _limited(records: Iterator[Record]) -> Iterator[Record]:
         yield record
 
 
-def read_in_sandbox(layout: TableLayout, format: FileFormat, data: bytes) -> LoadBatch | None:
+def read_in_sandbox(layout: TableLayout, format: FileFormat, data: bytes, options: LoadOptions) -> LoadBatch | None:
     """Works like `read_in_process`, in a new process that gets none of this one's environment variables.
 
     It also raises TooLarge if that process fails, as at its limits of memory and CPU time, and Unavailable if it cannot
@@ -64,7 +68,7 @@ def read_in_sandbox(layout: TableLayout, format: FileFormat, data: bytes) -> Loa
     """
     environment = {"PYTHONPATH": str(Path(__file__).resolve().parents[3]), **LOW_MEMORY_ENV}
     command = [sys.executable, "-P", "-m", __name__]
-    task = msgspec.msgpack.encode((layout.name, layout.described, format, data))
+    task = msgspec.msgpack.encode((layout.name, layout.described, format, data, options))
     try:
         process = subprocess.run(command, input=task, capture_output=True, env=environment, timeout=TIMEOUT_S)
     except (subprocess.TimeoutExpired, OSError) as error:
@@ -83,9 +87,9 @@ def main() -> None:
     os.nice(10)
     for limit, value in ((resource.RLIMIT_DATA, MEMORY_BYTES), (resource.RLIMIT_CPU, CPU_S), (resource.RLIMIT_CORE, 0)):
         resource.setrlimit(limit, (value, value))
-    table, described, format, data = msgspec.msgpack.decode(sys.stdin.buffer.read())
+    table, described, format, data, options = msgspec.msgpack.decode(sys.stdin.buffer.read())
     try:
-        batch = read_in_process(TableLayout(table, described), FileFormat(format), data)
+        batch = read_in_process(TableLayout(table, described), FileFormat(format), data, LoadOptions(**options))
         answer = msgspec.msgpack.encode((batch, None))
     except StoreError as error:
         answer = msgspec.msgpack.encode((None, error.info))

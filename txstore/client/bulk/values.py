@@ -14,17 +14,16 @@ _decode_list = json.Decoder(list[Raw]).decode
 _decode_object = json.Decoder(dict[str, Raw]).decode
 
 
-def field_of(value: bytes, type: str, parts: TypeParts) -> bytes:
+def field_of(value: Raw, type: str, parts: TypeParts) -> str:
     """Returns the field for a value of the base type `type`. It is empty for NULL. Raises ValueError."""
-    if value == b"null":
-        return b""
-    if not value.startswith((b'"', b"[", b"{")):
-        return value
-    return quoted(_text(value, type, parts))
+    text = str(value, "utf-8")
+    if text[0] in "[{" or "\\" in text:
+        return quoted(_text(text.encode(), type, parts).decode())
+    return "" if text == "null" else text  # CSV spells numbers, Booleans and strings without escapes as JSON does
 
 
-def quoted(text: bytes) -> bytes:
-    return b'"%b"' % text.replace(b'"', b'""')
+def quoted(text: str) -> str:
+    return f'"{text.replace('"', '""')}"'
 
 
 def _text(value: bytes, type: str, parts: TypeParts) -> bytes:

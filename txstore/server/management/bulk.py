@@ -3,6 +3,8 @@
 They show their progress on the standard error, if it is a terminal.
 """
 
+import signal
+import threading
 import time
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator
@@ -39,6 +41,20 @@ def progress_bar(title: str) -> Iterator[Callable[..., None]]:
         yield lambda rows, share=None, title=None: progress.update(
             task, total=share and 1, completed=share, description=title, rows=counted(rows, "row")
         )
+
+
+@contextmanager
+def signals_as_ctrl_c() -> Iterator[None]:
+    """Makes SIGTERM and SIGHUP raise KeyboardInterrupt during the block, unless the program handles or ignores them."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
+    for number in numbers * is_main_thread:
+        signal.signal(number, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        for number in numbers * is_main_thread:
+            signal.signal(number, signal.SIG_DFL)
 
 
 @contextmanager

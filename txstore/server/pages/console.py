@@ -4,10 +4,11 @@
 A form that is sent twice, as by a reload, writes once, because both requests get the same idempotency key.
 """
 
+import io
 import json
 import re
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, NamedTuple
 from uuid import UUID, uuid4, uuid5
 
@@ -20,8 +21,10 @@ from msgspec.structs import replace
 
 from monitoring.pages.views import may_read, render_page
 from nodes.grammar import syntax_of
-from txstore.client import Cluster
-from txstore.errors import BadRequest, Forbidden, StoreError
+from txstore.client import Cluster, pages
+from txstore.client.bulk import formats
+from txstore.client.bulk.layout import MEDIA_TYPES, FileFormat
+from txstore.errors import BadRequest, Forbidden, StoreError, TooLarge
 from txstore.protocol import ids
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import Token, split_statements
@@ -47,6 +50,13 @@ MAX_ROWS = 200  # shown of each result
 MAX_CELLS = 10_000  # shown of all results together
 MAX_CELL_CHARACTERS = 500
 EXCERPT_CHARACTERS = 80  # on each side of an error
+MAX_EXPORTED_CELLS = 500_000
+MAX_EXPORTED_CHARACTERS = 32 << 20
+
+# These types of results have other names in PostgreSQL's catalog. For the rest, only the letter case differs.
+_BASE_TYPES = {"INT": "integer", "TIMESTAMP": "timestamp without time zone"}
+# This is the state of an SQL session, as the SQL server would send it. The console has no pid, and sets nothing.
+_SESSION = json.dumps({"pid": 0, "settings": {}})
 
 
 class ConsoleForm(forms.Form):
@@ -79,7 +89,13 @@ def console(request: HttpRequest) -> HttpResponse:
     context |= database_context(request)
     if request.method == "POST":
         context["form"] = form = ConsoleForm(request.POST)
-        if form.is_valid():
+        if form.is_valid() and "export" in request.POST:
+            commands = [_command(sql, tokens) for tokens in split_statements(sql)]
+            try:
+                return _exported(store.on_behalf_of(logged_in_user(request), context["dbname"]), commands)
+            except StoreError as error:
+                context["failure"] = _failure(error, sql, commands)
+        elif form.is_valid():
             context |= run(
                 logged_in_user(request), context["dbname"], sql, MAX_ROWS, TIMEOUT_S, form.cleaned_data["nonce"]
             )
@@ -134,15 +150,17 @@ def _command(sql: str, tokens: list[Token]) -> Command:
     return Command(text, tokens[0].start, syntax.kind, syntax.tag)
 
 
+def _statement(command: Command) -> Statement:
+    return Statement(command.sql, as_text=True, session=_SESSION, settings=())
+
+
 def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
     """Sends the statements as one request. It may write only with an idempotency `key`, and if the user may."""
     if not 1 <= len(commands) <= MAX_STATEMENTS:
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
     cluster = store.on_behalf_of(user, dbname)
     may_write = bool(key) and is_admitted(user, Action.WRITE_SOME)
-    # This is the state of an SQL session, as the SQL server would send it. The console has no pid and no settings.
-    session = json.dumps({"pid": 0, "settings": {}})
-    statements = [Statement(command.sql, as_text=True, session=session) for command in commands]
+    statements = [_statement(command) for command in commands]
     timeout_ms = round(timeout_s * 1_000)
     only_reads = all(command.kind == CommandKind.READ for command in commands)
     # A key would make a read take locks. Only running a SELECT shows whether one of its functions writes.
@@ -178,6 +196,35 @@ def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
             with suppress(StoreError):  # the node deletes the rest of the result later by itself
                 cluster.submit(Request([Statement("FETCH", page=PageRequest(0, result.next))], read_only=True))
     return reply
+
+
+def _exported(cluster: Cluster, commands: list[Command]) -> HttpResponse:
+    """Returns the whole result of a single query as a workbook. It reads one snapshot, and never writes."""
+    if len(commands) != 1 or commands[0].kind != CommandKind.READ:
+        raise BadRequest("an export takes a single query; nothing was run")
+    deadline = time.monotonic() + TIMEOUT_S
+    request = Request([_statement(commands[0])], TIMEOUT_S * 1_000)
+    reply = cluster.submit(pages.page_request(request, PAGE_ROWS, ""))
+    columns = [(column.name, _BASE_TYPES.get(column.type, column.type.lower())) for column in reply.results[0].columns]
+    file = io.BytesIO()
+    cells = 0
+    characters = 0
+    with closing(formats.optional(FileFormat.XLSX).SheetWriter(columns, file)) as writer:
+        while True:
+            rows = reply.results[0].rows
+            cells += len(rows) * max(1, len(columns))
+            characters += sum(len(text or "") for row in rows for text in row)
+            if cells > MAX_EXPORTED_CELLS or characters > MAX_EXPORTED_CHARACTERS or time.monotonic() > deadline:
+                limits = f"{MAX_EXPORTED_CELLS:,} values, {MAX_EXPORTED_CHARACTERS >> 20} MiB and {TIMEOUT_S} s"
+                raise TooLarge(
+                    f"an export is limited to {limits}: select less, or unload a view with `manage.py unload`"
+                )
+            writer.add(rows)
+            if not (cursor := pages.next_cursor(request, reply)):
+                break
+            reply = cluster.submit(pages.page_request(request, PAGE_ROWS, cursor))
+    headers = {"Content-Disposition": 'attachment; filename="result.xlsx"'}
+    return HttpResponse(file.getvalue(), content_type=MEDIA_TYPES[FileFormat.XLSX], headers=headers)
 
 
 def _result(command: Command, result: Result, max_rows: int) -> dict[str, Any]:

@@ -14,11 +14,12 @@ from weakref import WeakValueDictionary
 
 from msgspec import Meta, Struct
 
-from txstore.client import pages
+from txstore.client import Cluster, pages
 from txstore.client.arguments import NOW
 from txstore.client.bulk import formats, sandbox
 from txstore.client.bulk.batches import LoadBatch
-from txstore.client.bulk.layout import DESCRIBE, PAGE_ROWS, FileFormat, TableLayout
+from txstore.client.bulk.layout import MEDIA_TYPES, PAGE_ROWS, FileFormat, TableLayout, describe
+from txstore.client.bulk.options import DateOrder, DecimalMark, EmptyRows, JsonStrings, LoadOptions
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json
@@ -31,12 +32,7 @@ from txstore.server.api.permissions import TABLE_PERMISSIONS
 from txstore.server.api.validation import LARGE_BODY_BYTES
 from txstore.server.roles.admission import Action
 
-TYPES = {
-    FileFormat.CSV: "text/csv",
-    FileFormat.JSON_LINES: "application/x-ndjson",
-    FileFormat.PARQUET: "application/vnd.apache.parquet",
-}
-FORMAT_OF = {kind: format for format, kind in TYPES.items()}
+FORMAT_OF = {kind: format for format, kind in MEDIA_TYPES.items()}
 MAX_INLINE_LINES = 1_000  # the web server itself parses a short text file with up to this many lines
 READERS = 2  # other files are parsed in separate processes (txstore/client/bulk/sandbox.py), this many at once
 WAIT_S = 10.0  # a request waits this long for its turn
@@ -104,8 +100,15 @@ class UnloadQuery(fields.DatabaseQuery):
 
 
 class LoadQuery(fields.DatabaseQuery):
-    """The options for loading a file."""
+    """The options for loading a file, as /docs/loading describes them."""
 
+    encoding: Annotated[str, matching("[A-Za-z0-9_-]+", "the name of an encoding"), fields.SHORT] = "utf-8"
+    date_order: DateOrder = ""
+    decimal: DecimalMark = ""
+    null: Annotated[str, fields.SHORT] | None = None
+    empty_rows: EmptyRows = ""
+    json_strings: JsonStrings = ""
+    sheet: Annotated[str, fields.SHORT] = ""
     timeout_ms: fields.TimeoutMs = 30_000
 
 
@@ -123,15 +126,12 @@ class RowsView(StoreView):
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
     def get(self, request: ApiRequest, name: TableName, query: UnloadQuery) -> Rows:
         cluster = store.on_behalf_of(request.user, query.dbname)
-        seconds = query.timeout_ms / 1000
         file = io.BytesIO()
         # The columns and the rows are read at one snapshot, which a cursor keeps for the later pages.
         snapshot = pages.snapshot_of(query.cursor) or query.as_of or NOW
-        described = cluster.query(DESCRIBE, [name], seconds, snapshot)
-        layout = TableLayout(name, described)
+        layout, ts = _layout(cluster, name, query.timeout_ms, str(snapshot))
         format = FileFormat(query.format)
-        # A read's `session_token` is the timestamp of its snapshot.
-        read = requests.Request([layout.unload_statement(format)], query.timeout_ms, as_of=str(described.session_token))
+        read = requests.Request([layout.unload_statement(format)], query.timeout_ms, as_of=str(ts))
         reply = cluster.submit(pages.page_request(read, min(query.page_rows, layout.page_rows), query.cursor))
         with closing(formats.writer(format, layout, file)) as writer:
             writer.add(reply.results[0].rows)
@@ -139,28 +139,38 @@ class RowsView(StoreView):
         if cursor := pages.next_cursor(read, reply):
             next_query = urlencode({**request.query_params.dict(), "cursor": cursor})
             headers["Link"] = f'<{request.get_full_path().partition("?")[0]}?{next_query}>; rel="next"'
-        return Rows(TYPES[format], file.getvalue(), headers)
+        return Rows(MEDIA_TYPES[format], file.getvalue(), headers)
 
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
     def post(self, request: ApiRequest, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
         cluster = store.on_behalf_of(request.user, query.dbname)
         seconds = query.timeout_ms / 1000
-        layout = TableLayout(name, cluster.query(DESCRIBE, [name], seconds))
-        batch = _read(request.user.pk, layout, FORMAT_OF[body.media_type], body.data)
+        options = LoadOptions(**{option: getattr(query, option) for option in LoadOptions.__struct_fields__})
+        options.check()
+        layout, _ = _layout(cluster, name, query.timeout_ms)
+        batch = _read(request.user.pk, layout, FORMAT_OF[body.media_type], body.data, options)
         return Loaded(0 if batch is None else cluster.load(name, batch, timeout=seconds, idempotency_key=key))
 
 
-def _read(user: int, layout: TableLayout, format: FileFormat, data: bytes) -> LoadBatch | None:
+def _layout(cluster: Cluster, name: str, timeout_ms: int, as_of: str = "") -> tuple[TableLayout, int]:
+    """Returns the table's layout, and the timestamp of the snapshot that shows it."""
+    reply = cluster.submit(requests.Request([describe(name)], timeout_ms, read_only=True, as_of=as_of))
+    return TableLayout(name, reply.results[0].rows), reply.session_token
+
+
+def _read(user: int, layout: TableLayout, format: FileFormat, data: bytes, options: LoadOptions) -> LoadBatch | None:
     """Parses an uploaded file. Raises TooManyRequests if it needs a sandbox, and none becomes free in time.
 
     A user queues for a sandbox with one request at a time, so that others get their turns.
     """
-    if format != FileFormat.PARQUET and len(data) <= LARGE_BODY_BYTES and data.count(b"\n") <= MAX_INLINE_LINES:
-        return sandbox.read_in_process(layout, format, data)
+    # Some of Python's other encodings, such as punycode, take long even for a short text.
+    is_plain_text = format in (FileFormat.CSV, FileFormat.JSON_LINES) and options.encoding == "utf-8"
+    if is_plain_text and len(data) <= LARGE_BODY_BYTES and len(data.splitlines()) <= MAX_INLINE_LINES:
+        return sandbox.read_in_process(layout, format, data, options)
     with _lock:
         user_slot = _user_slots.setdefault(user, threading.Semaphore())
     with _acquired(user_slot), _acquired(_readers):
-        return sandbox.read_in_sandbox(layout, format, data)
+        return sandbox.read_in_sandbox(layout, format, data, options)
 
 
 @contextmanager

@@ -10,13 +10,13 @@ from txstore.client.bulk.layout import FORMATS
 from txstore.errors import StoreError
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
-from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
+from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, signals_as_ctrl_c, summary
 
 
 class Command(BaseCommand):
     """Writes each table to its file, one after the other."""
 
-    help = "Write tables or views to CSV, JSON lines or Parquet files, all as of one snapshot."
+    help = "Write tables or views to CSV, JSON lines, Parquet or .xlsx files, all as of one snapshot."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -33,7 +33,7 @@ class Command(BaseCommand):
             target = sys.stdout.buffer if file == "-" else file
             start = time.monotonic()
             try:
-                with progress_bar(table) as show:
+                with signals_as_ctrl_c(), progress_bar(table) as show:
                     cluster = store.cluster().in_database(database)
                     # The first table's snapshot becomes `as_of`, so all the others are read from it too.
                     rows, as_of = cluster.unload(table, target, format, show, TIMEOUT_S, as_of, shard)

@@ -1,0 +1,158 @@
+"""Reads files whose rows stand below a header: CSV, and the cells of a sheet (xlsx.py).
+
+The table's columns show which row is the header, and which delimiter a CSV file has, so neither is guessed.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Iterable, Iterator
+from contextlib import closing, suppress
+from itertools import chain, islice
+from typing import IO, Any, NamedTuple, cast
+
+from txstore.client.bulk import records
+from txstore.client.bulk.layout import TableLayout
+from txstore.client.bulk.options import LoadOptions
+from txstore.client.bulk.records import Field, Record, lines_of, parse_error
+from txstore.client.bulk.spellings import Respeller
+
+DELIMITERS = ",;\t|"
+HEAD_ROWS = 30  # the header is one of the first rows
+HEAD_CHARACTERS = 200_000  # of each line in which the header is sought
+
+GridRow = tuple[int, list[Field]]
+"""The number of a row's first line, and its cells."""
+
+
+def from_csv(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
+    """Yields the records of a CSV file. As in COPY, an empty field is NULL, and `""` is the empty text."""
+    layout = respeller.layout
+    options = respeller.options
+    # The module has one limit for the whole process, which is far below the size of a value.
+    csv.field_size_limit(max(csv.field_size_limit(), records.MAX_LINE_CHARACTERS))
+    with closing(lines_of(file, options.encoding)) as lines:
+        head = list(islice(lines, HEAD_ROWS))
+        headers = {delimiter: find_header(_head_rows(head, delimiter), layout) for delimiter in DELIMITERS}
+        delimiter = max(headers, key=lambda delimiter: headers[delimiter].rank)
+        header = headers[delimiter]
+        # Spaces after each delimiter of the header are the file's layout, and so belong to no value.
+        is_spaced = len(header.cells) > 1 and all(
+            isinstance(cell, str) and cell.startswith(" ") and cell not in layout.by_name for cell in header.cells[1:]
+        )
+        rows = _csv_rows(chain(head[header.line - 1 :], lines), header.line, delimiter, is_spaced)
+        if header.cells:
+            found = below_header(header, next(rows)[1], rows, layout, options)
+            # Semicolons and tabs are common where 1.234 is more than a thousand.
+            yield from respeller.respelled(found, trusts_point=delimiter == ",")
+
+
+def _head_rows(head: list[str], delimiter: str) -> list[GridRow]:
+    """Splits the first lines leniently, because a title need not be valid CSV."""
+    reader = csv.reader((line[:HEAD_CHARACTERS] for line in head), delimiter=delimiter)
+    rows = list[GridRow]()
+    line = 1
+    with suppress(csv.Error):
+        for cells in reader:
+            rows.append((line, list(cells)))
+            line = reader.line_num + 1
+    return rows
+
+
+def _csv_rows(lines: Iterable[str], first_line: int, delimiter: str, is_spaced: bool) -> Iterator[GridRow]:
+    reader = csv.reader(lines, delimiter=delimiter, quoting=csv.QUOTE_NOTNULL, skipinitialspace=is_spaced, strict=True)
+    line = first_line
+    try:
+        for cells in cast(Iterator[Any], reader):
+            yield line, cells
+            line = first_line + reader.line_num
+    except csv.Error as error:
+        raise parse_error(line, f"a quoted field does not end, or has text after its end: {error}") from None
+
+
+class Header(NamedTuple):
+    """The row that is most like a header. It has no `cells` if the file is empty.
+
+    `rank` compares the headers that different delimiters give. `widest_title` is the most cells of a row above it.
+    """
+
+    rank: tuple[bool, int, int]
+    line: int
+    cells: list[Field]
+    widest_title: int
+
+    @property
+    def is_exact(self) -> bool:
+        """Returns whether it is the first line, and spells each name as the table does."""
+        return self.rank[0]
+
+
+def find_header(head: list[GridRow], layout: TableLayout) -> Header:
+    """Returns the first of the rows that name the most columns of the table, unless line 1 is an exact header."""
+    best = Header((False, -1, 0), 1, [], 0)
+    widest = 0
+    for line, cells in head:
+        is_exact = line == 1 and bool(cells) and all(isinstance(cell, str) and cell in layout.by_name for cell in cells)
+        filled = [cell for cell in cells if not _is_blank(cell)]
+        rank = is_exact, sum(layout.find(_text(cell)) is not None for cell in filled), -line
+        if (filled or is_exact) and rank > best.rank:
+            best = Header(rank, line, cells, widest)
+        widest = max(widest, len(filled))
+    return best
+
+
+def below_header(
+    header: Header, cells: list[Field], rows: Iterable[GridRow], layout: TableLayout, options: LoadOptions
+) -> Iterator[Record]:
+    """Yields a record for each of the `rows` that follow the header with these `cells`."""
+    width = len(cells)
+    unnamed = [index for index, cell in enumerate(cells) if _is_blank(cell) and _text(cell) not in layout.by_name]
+    names = _names(header, [_text(cell) for index, cell in enumerate(cells) if index not in unnamed], layout)
+    # An unload writes a row of NULLs as an empty row, but only a table that requires no value can have one.
+    may_be_unloaded = header.is_exact and not any(column.is_required for column in layout.columns)
+    keeps_empty_rows = options.empty_rows == "keep" if options.empty_rows else may_be_unloaded
+    for line, values in rows:
+        if not values and width == 1:
+            values = [None]
+        if len(values) != width:
+            if all(map(_is_blank, values)):
+                continue
+            raise parse_error(line, f"the row has {len(values)} fields, and the header has {width}")
+        if not values[0] and not keeps_empty_rows and _is_empty_row(values):
+            continue
+        for index in reversed(unnamed):
+            if not _is_blank(values.pop(index)):
+                raise parse_error(line, f"field {index + 1} has a value, but no name in the header")
+        if options.null is not None:
+            values = [None if value == options.null else value for value in values]
+        yield Record(line, names, values)
+
+
+def _names(header: Header, texts: list[str], layout: TableLayout) -> tuple[str, ...]:
+    """Returns the names of the table's columns for the `texts` of the header."""
+    if not header.is_exact and not any(map(layout.find, texts)):
+        columns = ", ".join(layout.by_name)
+        raise parse_error(
+            header.line,
+            f"the file needs a header, but none of its first lines names a column of {layout.name} ({columns:.200}) "
+            f"between commas, semicolons, tabs or bars; this one begins with {texts[0]!r:.80}"
+            + "; its NUL characters may need --encoding utf-16-le"
+            * ("\0" in "".join(texts)),
+        )
+    names = layout.names_for(texts, header.line)
+    if header.widest_title >= len(names):
+        raise parse_error(header.line, "this is the header, but a line above it is too wide for a title: remove that")
+    return names
+
+
+def _text(cell: Field) -> str:
+    return cell if isinstance(cell, str) else bytes(cell or b"").decode()
+
+
+def _is_blank(cell: Field) -> bool:
+    return cell is None or (isinstance(cell, str) and not cell.strip())
+
+
+def _is_empty_row(values: list[Field]) -> bool:
+    """Returns whether all cells are empty. In a single column, `""` is a value, because it is no line of delimiters."""
+    return values == [None] or (len(values) > 1 and not any(values))
