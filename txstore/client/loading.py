@@ -350,6 +350,8 @@ def _name_of(file: object) -> object:
 
 
 class _OpenFile(NamedTuple):
+    """A file to load, with its format."""
+
     format: FileFormat
     file: IO[bytes]
 

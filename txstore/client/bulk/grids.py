@@ -42,9 +42,9 @@ def from_csv(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
         )
         rows = _csv_rows(chain(head[header.line - 1 :], lines), header.line, delimiter, is_spaced)
         if header.cells:
-            found = below_header(header, next(rows)[1], rows, layout, options)
+            body = below_header(header, next(rows)[1], rows, layout, options)
             # Semicolons and tabs are common where 1.234 is more than a thousand.
-            yield from respeller.respelled(found, trusts_point=delimiter == ",")
+            yield from respeller.respelled(body, trusts_point=delimiter == ",")
 
 
 def _head_rows(head: list[str], delimiter: str) -> list[GridRow]:

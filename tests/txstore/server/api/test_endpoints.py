@@ -29,8 +29,8 @@ def test_a_request_reaches_the_store_as_it_was_written(api: Any, cluster: FakeCl
         "read_only": False,
     }
     assert api.post(PATH, body, content_type="application/json").status_code == 200
-    first = Statement("UPDATE a SET b = $1", [10, "12345678901234567", None, True, 1.5, "é"], 0, True)
-    second = Statement("SELECT :x", {"x": -(2**63)}, from_json=True)
+    first = Statement("UPDATE a SET b = $1", [10, "12345678901234567", None, True, 1.5, "é"], 0, True, settings=())
+    second = Statement("SELECT :x", {"x": -(2**63)}, from_json=True, settings=())
     assert cluster.calls == [("submit", Request([first, second], 60_000, False))]
 
 
@@ -43,7 +43,7 @@ def test_max_staleness_and_the_session_token_reach_the_store(api: Any, cluster: 
 
 def test_omitted_fields_get_their_defaults(api: Any, cluster: FakeCluster) -> None:
     api.post(PATH, {"statements": [{"sql": "SELECT 1"}]}, content_type="application/json")
-    assert cluster.calls == [("submit", Request([Statement("SELECT 1", [], -1, True)], 10_000, None))]
+    assert cluster.calls == [("submit", Request([Statement("SELECT 1", [], -1, True, settings=())], 10_000, None))]
 
 
 def test_a_reply_is_encoded_as_documented(api: Any, cluster: FakeCluster) -> None:
@@ -134,7 +134,9 @@ def test_a_key_reaches_the_store_and_a_repeat_is_marked(api: Any, cluster: FakeC
     body = {"statements": [{"sql": "SELECT 1"}]}
     response = api.post(PATH, body, content_type="application/json", HTTP_IDEMPOTENCY_KEY=KEY.upper())
     assert response.json()["repeated"] is True
-    assert cluster.calls == [("submit", Request([Statement("SELECT 1", from_json=True)], 10_000, None, KEY))]
+    assert cluster.calls == [
+        ("submit", Request([Statement("SELECT 1", from_json=True, settings=())], 10_000, None, KEY))
+    ]
 
 
 def test_a_key_can_be_used_in_place_of_an_id(api: Any, cluster: FakeCluster) -> None:

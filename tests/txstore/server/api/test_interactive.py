@@ -108,7 +108,12 @@ def test_statements_are_run_and_answered(api: Any, cluster: FakeCluster) -> None
             {"columns": [], "rows": [], "row_count": 0},
         ],
     }
-    assert cluster.calls == [("run", (TXN, 0.7, [Statement("SELECT b", [1], 1, True), Statement("X", from_json=True)]))]
+    assert cluster.calls == [
+        (
+            "run",
+            (TXN, 0.7, [Statement("SELECT b", [1], 1, True, settings=()), Statement("X", from_json=True, settings=())]),
+        )
+    ]
 
 
 def test_a_commit_gets_the_same_reply_as_a_one_shot_transaction(api: Any, cluster: FakeCluster) -> None:
