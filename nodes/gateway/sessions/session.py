@@ -49,7 +49,8 @@ from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Resul
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
-_UNTIL_COMMIT = (EffectKind.XACT_LOCK, EffectKind.SET_LOCAL)  # these effects end with their transaction
+# Refusing a commit would change nothing about these effects. They end with it, or no rollback undoes them.
+_INDEPENDENT_OF_COMMIT = (EffectKind.XACT_LOCK, EffectKind.SET_LOCAL, EffectKind.NEXTVAL)
 
 # This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
@@ -511,7 +512,7 @@ class SqlSession:
             return
         rows.on_page = partial(self._update_portal_size, name)
         portal.write_count = self.transactions.write_count
-        if any(effect.kind not in _UNTIL_COMMIT for effect in rows.effects):
+        if any(effect.kind not in _INDEPENDENT_OF_COMMIT for effect in rows.effects):
             sql = portal.statement.query.sql
             rows.is_materialized |= len(sql) <= MAX_REREAD_CHARACTERS and is_function_scan(sql)
             if not rows.has_run_to_end:

@@ -116,7 +116,7 @@ def test_a_cursor_commits_no_effects_of_rows_that_were_not_fetched(server, datab
         BEGIN; DECLARE c CURSOR FOR SELECT doubled(n) FROM generate_series(1, 3) AS n; FETCH c; COMMIT
         BEGIN; DECLARE c CURSOR {noting}; FETCH c; COMMIT -- refused
         BEGIN; DECLARE c CURSOR WITH HOLD {noting}; CLOSE c; COMMIT -- refused
-        BEGIN; DECLARE c CURSOR {numbering}; FETCH c; COMMIT -- refused
+        BEGIN; DECLARE c CURSOR {numbering}; FETCH c; COMMIT
         BEGIN; DECLARE c CURSOR FOR SELECT noted(n) FROM due FOR UPDATE; DELETE FROM due; FETCH c; END -- refused
         TABLE notes ORDER BY 1
         BEGIN; SELECT 1
@@ -128,11 +128,10 @@ def test_a_cursor_commits_no_effects_of_rows_that_were_not_fetched(server, datab
 
 
 def test_a_row_limit_commits_no_effects_of_the_later_rows(connection):
-    connection.execute("CREATE SEQUENCE limited")
-    draw = [parse("SELECT nextval('limited') FROM generate_series(1, 2)"), bind(), execute("", 1)]
+    notify = [parse("SELECT pg_notify('limited', n::text) FROM generate_series(1, 2) AS n"), bind(), execute("", 1)]
     with closing(RawConnection(connection)) as raw:
-        assert "E 0A000" in raw.send(*draw, SYNC)
-        assert "E 0A000" not in raw.send(*draw, execute("", 1), SYNC)
+        assert "E 0A000" in raw.send(*notify, SYNC)
+        assert "E 0A000" not in raw.send(*notify, execute("", 1), SYNC)
 
 
 def test_a_row_limit_commits_the_effects_that_postgres_has_before_the_first_row(connection, database):
