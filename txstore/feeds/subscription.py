@@ -103,8 +103,8 @@ class Subscription:
     def _keys(self) -> _Keys:
         database = self._source().database
         prefix = library_sql.feed_prefix(user(library_cluster()))
-        for found in library_cluster().databases(database):
-            return _Keys(f"{prefix}{found.namespace}:{self.name}", f"{prefix}{quote(database)}:{self.name}")
+        for described in library_cluster().databases(database):
+            return _Keys(f"{prefix}{described.namespace}:{self.name}", f"{prefix}{quote(database)}:{self.name}")
         raise BadRequest(f'database "{database}" does not exist', sqlstate="3D000")
 
     def _lock(self, keys: _Keys, blocking: bool) -> Lock:
