@@ -11,6 +11,7 @@ simulator runs it too.
 
 *Invariants*: a rewound cluster has exactly the commits at or below the timestamp, which are a prefix of the serial
 order. The oracle, the sequences and the catalog version continue beyond every value of which a survivor knows.
+One further commit takes away the access of users and tokens that has ended since (access.py).
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from nodes.core.txn.entries import (
     decode_prepared,
     encode,
 )
+from nodes.recovery.access import SharedState
 from nodes.recovery.survivor import StoppedReplica, Survivor, UnusableReplica
 from nodes.sql import sequences
 from nodes.sql.databases import all_databases, database_def
@@ -53,6 +55,7 @@ from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.store import SqliteStore
 from txstore.protocol import ids
 from txstore.protocol.namespaces import first_name, namespace_of
+from txstore.protocol.roles import STATE_TABLE
 
 MARGIN_MS = RESERVATION_MS + 2_000  # how far the lost oracle may have been ahead of this node's clock
 MAX_COORDINATOR_LAG_MS = 10_000  # commits of at most this long are given up to keep a coordinator group's outcomes
@@ -220,6 +223,22 @@ class Rebuild:
                 tables[txn].add(names[table])
         return tables
 
+    def changed_privileges(self, ts: int) -> list[str]:
+        """Returns the names of the objects whose owner or privileges are known to have changed after `ts`."""
+        earlier = self._entries_at(ts)
+        changed = set[str]()
+        for entry in [entry for engine in self._shards().values() for entry in engine.tables()]:
+            old = earlier.get(entry.name)
+            if old is not None and entry.version > old.version and entry.privileges != old.privileges:
+                changed.add(entry.name)
+        return sorted(changed)
+
+    def _entries_at(self, ts: int) -> dict[str, TableDef]:
+        """Returns the catalog at `ts` by name, or the oldest one that `s0` has kept. It is empty if `s0` is lost."""
+        if (system := self._shards().get(SYSTEM_SHARD)) is None:
+            return {}
+        return {entry.name: entry for entry in system.tables_at(max(ts, system.watermarks.horizon))}
+
     def _commits_in_tails(self) -> dict[bytes, int]:
         commits = [entry for entry in self._tails if isinstance(entry, CommitTxn | EndTxn | DecideTxn)]
         return {entry.txn: entry.commit_ts for entry in commits if entry.commit_ts}
@@ -256,6 +275,9 @@ class Rebuild:
         reserved = self._reserved_ts(clock_ms)
         catalog_version = max(engine.catalog_version for engine in self._shards().values())
         drawn = self._sequence_rows()
+        state_table = self._entries_at(self.ts).get(STATE_TABLE)
+        newest_map = reduce(ShardMap.after_split, sorted(self._known_splits), self._unsplit)
+        newest_state = self._shared_state(state_table, newest_map).rows() if state_table else {}
         for name in [name for name in self._replicas if not self._is_used(name)]:
             self._drop(name)
         for name, engine in self._shards().items():
@@ -263,6 +285,8 @@ class Rebuild:
             for table in engine.tables():
                 if table.kind == EntryKind.SEQUENCE and sequences.shard_of(table, self._map) == name:
                     _advance_sequence(engine, table, drawn[table.id], skipped_values, reserved)
+        if state_table:
+            self._shared_state(state_table, self._map).revoke(newest_state, reserved)
         for store in self._decisions():
             rewind.rewind_decisions(store, self.ts, reserved)
         for name in self.forgotten:
@@ -284,6 +308,11 @@ class Rebuild:
     def system_configuration(self) -> Configuration:
         """Returns the members of `s0` in the rebuilt cluster."""
         return Configuration(self._replicas[SYSTEM_SHARD].store.applied, self._members(SYSTEM_SHARD))
+
+    def _shared_state(self, table: TableDef, shards: ShardMap) -> SharedState:
+        """Returns the users' rows in the complete replicas, which leaves out a child that waits for its rows."""
+        engines = {name: engine for name, engine in self._shards().items() if self._closed_ts(name)}
+        return SharedState(table, engines, shards)
 
     def _is_used(self, group: str) -> bool:
         """Returns whether the rewound cluster keeps the group's store. A later split or move would mistake any other
@@ -395,7 +424,5 @@ def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list
     # `after` stops at the end of the sequence, so this counts the values that are left.
     left = sequences.distance(sequence, state, sequences.after(sequence, state, 1 << 64))
     row = [sequence.id, *sequences.to_row(sequences.after(sequence, state, min(skipped, left // 100)))]
-    engine.begin()
-    engine.install([Image(sequence.id, row[:1] if current else None, current[0][0] if current else 0, row)], ts)
-    engine.set_watermarks(replace(engine.watermarks, largest_ts=ts))
-    engine.commit()
+    image = Image(sequence.id, row[:1] if current else None, current[0][0] if current else 0, row)
+    rewind.commit_images(engine, [image], ts)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from nodes.recovery.files import REPORT
 from nodes.recovery.rebuild import Rebuild
 from txstore.protocol import ids
@@ -27,6 +29,7 @@ class LossReport:
         self._summary = [f"Warning: {warning}." for warning in rebuild.warnings]
         self._summary += self._source(rebuild, uses_archive, archived_ts)
         self._summary.append("All later transactions will be lost, even if they were acknowledged.")
+        self._summary += _access_lines(uses_archive, rebuild.changed_privileges(self.ts))
         if (newest_ts := max([rebuild.newest_commit_ts(), *lost.values()])) > self.ts:
             seconds = ((newest_ts >> 16) - (self.ts >> 16)) / 1000
             self._summary.append(f"Commits went on for at least {seconds:,.1f} s, until {time_of(newest_ts)}.")
@@ -70,10 +73,24 @@ class LossReport:
         return "".join(f"{line}\n" for line in self._summary + self._txns)
 
 
+def _access_lines(uses_archive: bool, changed_objects: list[str]) -> list[str]:
+    """Says which access may come back. `changed_objects` have had other privileges after the reported time."""
+    removals = "Later changes of passwords, and removals of users, memberships and tokens,"
+    kept = "are lost too" if uses_archive else "stay only if the survivors have applied them"
+    lines = [f"{removals} {kept}.", "So access may come back: repeat those, and each later REVOKE."]
+    if changed_objects:
+        lines.append(f"The privileges of these have changed since: {_listed(changed_objects)}.")
+    return lines
+
+
+def _listed(names: Iterable[str]) -> str:
+    """Joins the names of objects. Their owners choose them, so they must not forge a line or steer the terminal."""
+    return ", ".join(name if name.isprintable() else repr(name) for name in sorted(names))
+
+
 def _txn_line(txn: bytes, commit_ts: int, tables: set[str]) -> str:
     """Describes a lost transaction. `commit_ts` is 0 if its outcome is unknown."""
-    # The owner of a table chooses its name, which must not forge a line or steer the terminal.
-    names = ", ".join(name if name.isprintable() else repr(name) for name in sorted(tables))
+    names = _listed(tables)
     return f"{ids.to_text(txn)}  {time_of(commit_ts) if commit_ts else 'outcome unknown'}  {names or 'tables unknown'}"
 
 

@@ -5,6 +5,7 @@ c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s1: 2 3 4    s2: 3 4 5    s3: 4 5 1    s4
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ import pytest
 
 from nodes.messages import RecoveryPoint
 from nodes.recovery import rebuild
+from nodes.recovery.report import LossReport
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.sql import keys
 from nodes.sql.shard_map import ShardMap
@@ -25,7 +27,8 @@ from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, rows
 from tests.sim.survivors import DiskCopy, Recovered, started_alone
 from txstore.protocol import ids
-from txstore.protocol.requests import TxnState
+from txstore.protocol.requests import Request, Statement, TxnState
+from txstore.protocol.roles import STATE_TABLE
 
 SHARDS = 4
 
@@ -96,6 +99,66 @@ def test_shards_keep_their_history_while_another_has_no_majority() -> None:
     assert not rebuilt.rebuild.obstacle
     assert rebuilt.rewind().lost.keys() == set(later)
     check_serves(rebuilt, cluster, 0, dict.fromkeys(later, TxnState.ABORTED))
+
+
+def run_internal(cluster: LockstepCluster, sql: str) -> Any:
+    """Runs a statement as the servers do, and returns its rows."""
+    client = Client(cluster, 1)
+    request = Request([Statement(sql, is_internal=True)], 10_000)
+    client.rounds_of(partial(client.driver.gateway.submit, request, 0, False, b"", lambda id: None))
+    return client.response.results[0].rows
+
+
+def save_state(cluster: LockstepCluster, state: dict[str, dict[str, Any]]) -> None:
+    """Replaces these kinds of rows of the users' table."""
+    for kind, by_key in state.items():
+        run_internal(cluster, f"DELETE FROM {STATE_TABLE} WHERE kind = '{kind}'")
+        for key, data in by_key.items():
+            sql = f"INSERT INTO {STATE_TABLE} VALUES ('{kind}', '{key}', '{json.dumps(data)}')"
+            run_internal(cluster, sql)
+
+
+@pytest.mark.parametrize("splits", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_access_that_the_survivors_know_to_be_taken_away_does_not_come_back(splits: bool) -> None:
+    user = {"password": "old", "is_active": True, "is_staff": False, "is_superuser": False, "date_joined": "2026"}
+    link = {"user_id": 1, "group_id": 1}
+    before = {
+        "head": {"": {}},
+        "auth_user": {"1": user, "2": user},
+        "auth_group": {"1": {}, "2": {}},
+        "auth_user_groups": {"1": link, "2": link | {"user_id": 2}, "3": link | {"group_id": 2}},
+        "knox_authtoken": {"kept": {"user_id": 1}, "leaked": {"user_id": 1}},
+    }
+    removals = {
+        "auth_user": {"1": user | {"password": "new"}, "2": user | {"is_active": False}},
+        "auth_group": {"1": {}},
+        "auth_user_groups": {"1": link},
+        "knox_authtoken": {"kept": {"user_id": 1}},
+    }
+    # The survivors know of the second group's end, but not of the end of its link. Later gains are lost, like all rows.
+    later = removals | {
+        "auth_user": removals["auth_user"] | {"1": user | {"password": "new", "is_superuser": True}, "3": user},
+        "auth_user_groups": {"1": link, "3": link | {"group_id": 2}},
+    }
+    with five_nodes() as cluster:
+        columns = "kind TEXT, key TEXT, data TEXT NOT NULL, PRIMARY KEY (kind, key)"
+        run_internal(cluster, f"CREATE TABLE {STATE_TABLE} ({columns}) SHARD BY (kind)")
+        save_state(cluster, before)
+        cluster.run(2 * SECOND)
+        behind = DiskCopy(cluster.nodes[4], random.Random(0))  # of the survivors, only it has s1
+        if splits:
+            cluster.split("s3")
+        save_state(cluster, later)
+        Client(cluster, 1).rounds("GRANT SELECT ON t TO PUBLIC")
+        cluster.run(2 * SECOND)
+        ahead = [DiskCopy(cluster.nodes[node], random.Random(0)) for node in (1, 5)]
+    rebuilt = Recovered([*ahead, behind])
+    report = LossReport(rebuilt.rebuild, False, 0, 0).short_text()
+    with started_alone(rebuilt.rewind(), cluster) as alone:
+        stored = run_internal(alone, f"SELECT * FROM {STATE_TABLE} WHERE kind <> 'head'")
+    found = {(kind, key): json.loads(data) for kind, key, data in stored}
+    assert found == {(kind, key): data for kind, by_key in removals.items() for key, data in by_key.items()}
+    assert "privileges of these have changed since: t." in report
 
 
 def test_a_stalled_coordinator_group_loses_its_outcomes_instead_of_the_later_commits() -> None:

@@ -33,6 +33,15 @@ FIRST_USER = 100_000_000
 FIRST_GROUP = 200_000_000
 NAME_BYTES = 63  # PostgreSQL's limit for a name
 STATE_TABLE = "txstore_system_state"  # the servers keep the users there
+PERMISSION = "permission_id"  # In the store, this column has the permission's name.
+# These many-to-many relations give rights. Each has the column of the holder, and that of what it holds.
+LINKS = {
+    "auth_user_groups": ("user_id", "group_id"),
+    "auth_user_user_permissions": ("user_id", PERMISSION),
+    "auth_group_permissions": ("group_id", PERMISSION),
+    "databases_database_users": ("user_id", "database_id"),
+    "databases_database_groups": ("group_id", "database_id"),
+}
 
 # Only the cluster's own programs may send these statements. A string with JSON follows.
 SET_ROLES = "ALTER SYSTEM ROLES"

@@ -18,9 +18,10 @@ import msgspec
 
 from nodes.core.txn.entries import DecideTxn, OutcomeRecord, decode_decision, decode_outcome_head, encode
 from nodes.core.txn.messages import decode_key_record
-from nodes.sql.schema import EntryKind, TableDef
+from nodes.sql.schema import EntryKind, Image, TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.store import SqliteStore
@@ -107,10 +108,18 @@ def changed_tables(store: SqliteStore, ts: int, commits: Mapping[bytes, int]) ->
 
 def current_rows(store: SqliteStore, table: TableDef) -> list[tuple[int, ...]]:
     """Returns all current rows of a table, each with its commit timestamp in front. The recovery reads the states of
-    sequences with it.
+    sequences and users with it.
     """
     exists = store._main.read("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.id,))
     return store._main.read(f"SELECT * FROM {table.physical}") if exists else []
+
+
+def commit_images(engine: SqliteEngine, images: list[Image], ts: int) -> None:
+    """Installs rows in a stopped store, as a commit at `ts`."""
+    engine.begin()
+    engine.install(images, ts)
+    engine.set_watermarks(msgspec.structs.replace(engine.watermarks, largest_ts=ts))
+    engine.commit()
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from psycopg.sql import Identifier
 
 from txstore.client import Cluster
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.revoked_access import GROUPS, USERS, created_second
 from txstore.protocol.roles import (
     ADMIN,
     BUILT_IN,
@@ -31,7 +32,6 @@ from txstore.protocol.roles import (
 from txstore.server.backups import schema
 from txstore.server.backups.jobs import TIMEOUT_S
 from txstore.server.backups.revocations import Place, Revocations, explicit_acl
-from txstore.server.backups.users import GROUPS, USERS, created_second
 
 # GRANT has these words for some kinds of objects, and the kind itself for the others.
 _GRANT_WORDS = {schema.VIEW: "TABLE", "domain": "TYPE", **dict.fromkeys(schema.ROUTINES, "ROUTINE")}

@@ -1,7 +1,7 @@
 """Finds out what has happened to definitions and users after the moment of a snapshot.
 
-A restore must not bring back access that was taken away later (revocations.py, users.py). The later files of the
-archive tell that. If the cluster that has made them still runs, it tells the rest.
+A restore must not bring back access that was taken away later (revocations.py, txstore/protocol/revoked_access.py).
+The later files of the archive tell that. If the cluster that has made them still runs, it tells the rest.
 """
 
 from collections.abc import Collection, Iterator

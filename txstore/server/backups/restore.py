@@ -27,6 +27,7 @@ from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, S
 from txstore.protocol.namespaces import BUILT_IN, DEFAULT_DATABASE
 from txstore.protocol.requests import Origin, SchemaObject, Statement
 from txstore.protocol.restoring import MOVE_OBJECTS
+from txstore.protocol.revoked_access import USERS, StateRow, without_revoked
 from txstore.protocol.roles import STATE_TABLE, system_statement
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, time_text
@@ -41,7 +42,6 @@ from txstore.server.backups.revocations import Revocations
 from txstore.server.backups.schema import PUBLIC_SCHEMA
 from txstore.server.backups.snapshot import Snapshot
 from txstore.server.backups.tables import TableRestore
-from txstore.server.backups.users import USERS, StateRow, without_revoked
 
 DUPLICATE_TABLE = "42P07"
 # A view may use the list of tables, which only the default database has. MOVE_OBJECTS leaves this stand-in behind.

@@ -15,6 +15,7 @@ from django.apps import apps
 from django.db import connection
 from django.db.models import Field, Model
 
+from txstore.protocol.roles import PERMISSION
 from txstore.server.accounts.encryption import DecryptionError, decrypt, encrypt
 
 Rows = dict[str, str]
@@ -45,15 +46,6 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "monitoring.Violation": {},
 }
 ADMIN_TOKEN = "txstore_admintoken"
-PERMISSION = "permission_id"  # In the store, this column has the permission's name.
-# These many-to-many relations give rights. Each has the column of the holder, and that of what it holds.
-LINKS = {
-    "auth_user_groups": ("user_id", "group_id"),
-    "auth_user_user_permissions": ("user_id", PERMISSION),
-    "auth_group_permissions": ("group_id", PERMISSION),
-    "databases_database_users": ("user_id", "database_id"),
-    "databases_database_groups": ("group_id", "database_id"),
-}
 # This subquery has each permission's id on this host, and its name, such as "auth.user.add_user".
 _PERMISSIONS = """(SELECT p.id, app_label || '.' || model || '.' || codename AS name
     FROM auth_permission AS p JOIN django_content_type AS c ON c.id = content_type_id)"""

@@ -10,9 +10,9 @@ from enum import StrEnum
 from functools import cache, cached_property
 from typing import Any, NamedTuple
 
-from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL
+from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, LINKS, PERMISSION, READ_ALL
 from txstore.server.models import CREATE_DATABASE, READ, WRITE
-from txstore.server.state.tables import LINKS, PERMISSION, Rows, shared_tables
+from txstore.server.state.tables import Rows, shared_tables
 
 Row = dict[str, Any]
 

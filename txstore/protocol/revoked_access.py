@@ -1,8 +1,8 @@
-"""Decides which users, memberships and credentials a restore of the whole store brings back.
+"""Decides which users, memberships and credentials a restore of the whole store or a recovery brings back.
 
 It works on the rows of STATE_TABLE (txstore/server/state/remote.py), as they were saved and as they were last seen.
 
-*Invariant*: whoever has a right or a token after the restore had it at both times. Passwords are the newest ones,
+*Invariant*: whoever has a right or a token afterwards had it at both times. Passwords are the newest ones,
 also those of registered databases.
 """
 
@@ -12,8 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
-from txstore.protocol.roles import FIRST_GROUP, FIRST_USER
-from txstore.server.state.tables import LINKS
+from txstore.protocol.roles import FIRST_GROUP, FIRST_USER, LINKS
 
 StateRow = list[str | None]  # the kind, the key, and the data as JSON
 _Tables = dict[str, dict[str, Any]]  # the data by kind and key
@@ -74,9 +73,14 @@ def _access(saved: _Tables, newest: _Tables) -> _Tables:
         if old["role"] in roles or old["role"] < FIRST_USER
     }
     tables[_SERVICES] = {key: row for key, row in saved[_SERVICES].items() if str(row["owner_id"]) in users}
+    # After a recovery, the kinds were last seen at different times, so a row may have outlived what it refers to.
+    parents = {"user_id": users, "group_id": tables[GROUPS], "database_id": tables[_DATABASES]}
+
+    def has_parents(row: dict[str, Any]) -> bool:
+        return all(str(row[column]) in keys for column, keys in parents.items() if column in row)
+
     return {USERS: users, _ENDED_SESSIONS: saved[_ENDED_SESSIONS] | newest[_ENDED_SESSIONS]} | {
-        kind: {key: row for key, row in rows.items() if "user_id" not in row or str(row["user_id"]) in users}
-        for kind, rows in tables.items()
+        kind: {key: row for key, row in rows.items() if has_parents(row)} for kind, rows in tables.items()
     }
 
 
