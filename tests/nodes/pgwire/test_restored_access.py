@@ -113,7 +113,7 @@ def test_the_grants_of_a_restore_are_logged_with_its_operator(server, client, tm
 
 
 def test_a_backup_does_not_count_the_rows_of_the_system_tables(server, client, tmp_path):
-    assert server.web.manage("backup", str(tmp_path)).startswith("Saved 1 rows ")
+    assert server.web.manage("backup", str(tmp_path)).startswith("Saved 1 row ")
 
 
 @pytest.mark.long
