@@ -103,6 +103,8 @@ def test_a_value_that_could_be_misread_is_refused(type: str, format: str, conten
     ("format", "data", "message"),
     [
         ("csv", b"1,Ada\n", "needs a header"),
+        ("csv", b'"id","name"\n"1",""\n', "--null"),
+        ("csv", b"id,name\n1,a\0\n", "character NUL"),
         ("csv", b"Title\nid;nmae\n", "no column 'nmae'"),
         ("csv", "id,name\n".encode("utf-16"), "--encoding"),
         ("csv", "id,name\n".encode("utf-16-le"), "--encoding"),
@@ -115,6 +117,12 @@ def test_a_value_that_could_be_misread_is_refused(type: str, format: str, conten
 def test_a_file_that_cannot_be_read_says_why(format: str, data: bytes, message: str) -> None:
     with pytest.raises(BadRequest, match=message):
         read_rows(format, data, layout_of(id="integer", name="text"))
+
+
+def test_an_empty_text_is_kept_where_the_file_or_the_option_tells_it_from_null() -> None:
+    layout = layout_of(a="text", b="text")
+    assert read_rows("csv", b'a,b\n"1",""\n', layout) == [(2, ["1", ""])]
+    assert read_rows("csv", b'"a","b"\n"NA",""\n', layout, null="NA") == [(2, [None, ""])]
 
 
 def test_options_choose_a_sheet_and_what_an_empty_row_is() -> None:

@@ -14,6 +14,7 @@ from msgspec import Struct
 from txstore.client.bulk.layout import ColumnLayout, TableLayout, advance_sequence_sql
 from txstore.client.bulk.records import Record, parse_error
 from txstore.client.bulk.values import field_of, quoted
+from txstore.errors import BadRequest
 from txstore.protocol.requests import Statement
 
 BATCH_ROWS = 5_000
@@ -104,7 +105,7 @@ class _RowEncoder:
         self.names: tuple[str, ...] | None = None
         self.columns = list[ColumnLayout]()
         self._layout = layout
-        self._sources = list[tuple[int, ColumnLayout]]()  # each column with its index in a record, or -1
+        self._sources = list[tuple[int, str, str]]()  # see `follow`
         self._serial_indexes = list[int]()
 
     def follow(self, record: Record) -> None:
@@ -113,20 +114,25 @@ class _RowEncoder:
         indexes = {name: index for index, name in enumerate(self._layout.names_for(record.names, record.line))}
         known = {column.name for column in self.columns}
         self.columns = self.columns + [column for column in self._layout.loaded(indexes) if column.name not in known]
-        self._sources = [(indexes.get(column.name, -1), column) for column in self.columns]
+        # Each column has its index in a record or -1, its base type, and its field if the record lacks it.
+        self._sources = [
+            (indexes.get(column.name, -1), column.base, DEFAULT if column.has_default else "")
+            for column in self.columns
+        ]
         self._serial_indexes = [index for index, column in enumerate(self.columns) if column.sequence]
 
     def row(self, record: Record) -> CopyRow:
         values = record.values
+        parts = self._layout.parts
         fields = []
         try:
-            for index, column in self._sources:
+            for index, base, missing in self._sources:
                 if index < 0:
-                    fields.append(DEFAULT if column.has_default else "")
+                    fields.append(missing)
                 elif (value := values[index]) is None:
                     fields.append("")
                 elif not isinstance(value, str):
-                    fields.append(field_of(value, column.base, self._layout.parts))
+                    fields.append(field_of(value, base, parts))
                 elif not value or "," in value or '"' in value or "\n" in value or "\r" in value or value == DEFAULT:
                     fields.append(quoted(value))
                 else:
@@ -134,6 +140,8 @@ class _RowEncoder:
             text = ",".join(fields).encode()
         except (ValueError, RecursionError) as error:
             raise parse_error(record.line, f"no column holds such a value: {error}") from None
+        if 0 in text:
+            raise BadRequest("no column holds the character NUL", sqlstate="22P05", detail={"line": record.line})
         return CopyRow(record.line, text, len(fields), [fields[index] for index in self._serial_indexes])
 
 

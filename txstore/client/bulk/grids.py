@@ -13,11 +13,13 @@ from typing import IO, Any, NamedTuple, cast
 
 from txstore.client.bulk import records
 from txstore.client.bulk.layout import TableLayout
-from txstore.client.bulk.options import LoadOptions
+from txstore.client.bulk.options import LoadOptions, ambiguity
 from txstore.client.bulk.records import Field, Record, lines_of, parse_error
 from txstore.client.bulk.spellings import Respeller
+from txstore.client.bulk.values import quoted
 
 DELIMITERS = ",;\t|"
+TEXT_TYPES = ("text", "character varying", "character", "bpchar", "citext")
 HEAD_ROWS = 30  # the header is one of the first rows
 HEAD_CHARACTERS = 200_000  # of each line in which the header is sought
 
@@ -43,8 +45,28 @@ def from_csv(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
         rows = _csv_rows(chain(head[header.line - 1 :], lines), header.line, delimiter, is_spaced)
         if header.cells:
             body = below_header(header, next(rows)[1], rows, layout, options)
+            if options.null is None and _quotes_everything(head[header.line - 1], header.cells, delimiter):
+                body = _without_empty_texts(body, layout)
             # Semicolons and tabs are common where 1.234 is more than a thousand.
             yield from respeller.respelled(body, trusts_point=delimiter == ",")
+
+
+def _quotes_everything(line: str, cells: list[Field], delimiter: str) -> bool:
+    """Returns whether all names in the header's `line` are in quotes, although one needs none. COPY never does that."""
+    names = [_text(cell) for cell in cells]
+    return line.rstrip() == delimiter.join(map(quoted, names)) and any(map(str.isidentifier, names))
+
+
+def _without_empty_texts(body: Iterator[Record], layout: TableLayout) -> Iterator[Record]:
+    """Passes on the records of a program that quotes everything, and so may have written NULL as `""`."""
+    for record in body:
+        if "" in record.values:
+            for name, value in zip(record.names, record.values, strict=True):
+                column = layout.by_name[name]
+                if value == "" and column.base in TEXT_TYPES and not (column.is_required or column.is_generated):
+                    advice = "pass --null '' for NULL, or --null '\\N' for the empty text"
+                    raise ambiguity(record.line, f'the file quotes everything, so "" in {name} is ambiguous: {advice}')
+        yield record
 
 
 def _head_rows(head: list[str], delimiter: str) -> list[GridRow]:
