@@ -95,15 +95,15 @@ class LockMixin(ABC):
         return await self._leases(timeout).claims(name, limit)
 
     async def take_lease(
-        self, name: str, ttl: float, shared: bool = False, holder: str = "", wait: float = 0.0
+        self, name: str, ttl: float, shared: bool = False, holder: str = "", wait: float = 0.0, tag: str = ""
     ) -> Lease:
         """Takes the lock `name` for `ttl` seconds, and returns its `Lease`, which the caller must renew and release.
 
         Pass the lease's `id` to `renew_lease` and `release_lease`, or as a `fence`. Its `token` is greater for every
         later holder. See `lock` for `shared` and `holder`. Raises `LockNotAvailable` if the lock is not free within
-        `wait` seconds.
+        `wait` seconds. With a `tag` of eight hexadecimal digits, the web server marks the leases of one API token.
         """
-        return await self._leases(None).take(name, ttl, shared, holder, wait)
+        return await self._leases(None).take(name, ttl, shared, holder, wait, tag=tag)
 
     async def renew_lease(self, lease: str, ttl: float, timeout: float | None = None) -> None:
         """Makes the lease with the id `lease` last for `ttl` seconds from now.

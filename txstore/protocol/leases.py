@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -75,7 +76,14 @@ class LeaseClient:
         self._seconds = seconds
 
     async def take(
-        self, name: str, ttl: float, shared: bool, holder: str, wait: float, on_poll: OnPoll | None = None
+        self,
+        name: str,
+        ttl: float,
+        shared: bool,
+        holder: str,
+        wait: float,
+        on_poll: OnPoll | None = None,
+        tag: str = "",
     ) -> Lease:
         """Takes the lock `name` for `ttl` seconds, and returns the lease. `holder` is the text that others see in the
         claim.
@@ -86,12 +94,14 @@ class LeaseClient:
         lock_table.check_text("name", name)
         lock_table.check_text("holder", holder, may_be_empty=True)
         _check_ttl(ttl)
+        if tag and not re.fullmatch(f"[0-9a-f]{{{lock_table.TAG_DIGITS}}}", tag):
+            raise errors.BadRequest(f"a tag has {lock_table.TAG_DIGITS} hexadecimal digits; nothing was asked")
         if self._user and name.startswith(RESERVED_PREFIX):
             message = f"the locks whose names begin with {RESERVED_PREFIX!r} are the store's own; nothing was asked"
             raise errors.Forbidden(message)
         if not wait >= 0:  # unlike `wait < 0`, this also refuses NaN
             raise errors.BadRequest(f"the time to wait for a lock cannot be {wait}; nothing was asked")
-        request = ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._user)
+        request = ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._user, tag)
         acquisition = _Acquisition(self, request, ttl, on_poll)
         try:
             return await acquisition.run(Deadline(self.env, wait))
@@ -198,7 +208,7 @@ class _Acquisition:
 
     async def _try_acquire(self) -> Lease | None:
         """Tries the grant once. Returns None if another claim is in the way."""
-        nonce = secrets.token_hex(8)
+        nonce = (self._request.tag + secrets.token_hex(8))[:16]
         sent_at = self._now()
         had_row = self._may_have_row
         self._may_have_row = True

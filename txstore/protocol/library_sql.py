@@ -38,6 +38,9 @@ LOCK_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
 LOCK_RENEW = f"""UPDATE txstore_locks SET expires = $5::bigint + $6::bigint
     WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"""
 LOCK_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
+# This deletes all claims of the users $1, and those leases of the users $2 that have one of the tags $3.
+LOCK_REVOKE = """DELETE FROM txstore_locks
+    WHERE owner = ANY($1::bigint[]) OR (owner = ANY($2::bigint[]) AND left(lease, 8) = ANY($3::text[]))"""
 # This lists up to $2 claims, with the holders of each lock before its queue.
 _LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
     WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""

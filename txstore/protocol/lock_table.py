@@ -25,6 +25,7 @@ from txstore.protocol.requests import Statement, Value
 
 NO_TICKET = (1 << 63) - 1  # the ticket of a claim that has not queued
 LEASE_PATTERN = r"[0-9a-f]{32}[A-Za-z0-9_-]{2,400}"  # see `lease_id`
+TAG_DIGITS = 8  # a *tag* of this many hexadecimal digits marks leases that can be revoked together
 MAX_NAME_BYTES = 300  # of a name, and of a holder
 
 
@@ -41,13 +42,17 @@ Fence = LeaseHolder | str | tuple[LeaseHolder | str, ...]
 
 
 class ClaimRequest(NamedTuple):
-    """Describes a claim. `claim` has 16 random hexadecimal digits, and `owner` is the user's number."""
+    """Describes a claim. `claim` has 16 random hexadecimal digits, and `owner` is the user's number.
+
+    The nonce of its lease begins with the `tag`, if it has one.
+    """
 
     name: str
     claim: str
     is_shared: bool
     holder: str
     owner: int
+    tag: str = ""
 
 
 class Claim(NamedTuple):
@@ -119,6 +124,15 @@ def renew(lease: str, owner: int, seconds: float) -> list[Statement]:
 def release(lease: str, owner: int) -> list[Statement]:
     """Returns the transaction that deletes a lease, unless that belongs to another user."""
     return [Statement(library_sql.LOCK_RELEASE, [*_parse_lease(lease), owner], is_internal=True)]
+
+
+def revoke(owners: set[int], tagged: set[tuple[int, str]]) -> list[Statement]:
+    """Returns the transaction that deletes all claims of the `owners`, and the leases that are `tagged`.
+
+    Those are given by their owner and their tag, with which the nonce begins.
+    """
+    columns = [sorted(owners), sorted({owner for owner, _ in tagged}), sorted({tag for _, tag in tagged})]
+    return [Statement(library_sql.LOCK_REVOKE, [*columns], is_internal=True)]
 
 
 def listing(name: str, limit: int) -> list[Statement]:

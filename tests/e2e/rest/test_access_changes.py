@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
 from uuid import uuid4
 
 import httpx
@@ -26,6 +27,8 @@ from txstore.protocol.requests import Origin
 from txstore.server.config.data_dir import DataDir
 
 TOKENS = "/api/v1/tokens"
+LOCKS = "/api/v1/locks"
+DAY_MS = 86_400_000
 USERS = "/admin/auth/user"
 NEW_PASSWORD = "a-new-long-password"
 HERE = "127.0.0.1"
@@ -239,8 +242,11 @@ def test_a_token_for_another_user_ends_with_the_status_of_its_maker(loss, shell,
 
 def test_rotating_the_admin_token_revokes_what_it_has_made_unless_told_otherwise(cluster, shell, web):
     def rotate(*options):
-        made, _ = make_token(web, ApiClient(web.address, DataDir(cluster.directory).api_token()))
+        old = ApiClient(web.address, DataDir(cluster.directory).api_token())
+        made, _ = make_token(web, old)
+        take_for_a_day(old, "rotated")
         web.manage("cluster", "rotate-token", *options)
+        assert not held_locks(cluster, "rotated")
         return made
 
     kept = rotate("--keep-tokens")
@@ -490,7 +496,7 @@ def test_an_open_transaction_a_lease_and_a_stream_end_with_the_access(loss, shel
     api = ApiClient(web.address, token)
     id = post(api, PATH, mode="interactive").body["id"]
     assert post(api, f"{PATH}/{id}/statements", statements=[{"sql": f"INSERT INTO {name} VALUES (1)"}]).status == 200
-    assert post(api, "/api/v1/locks", name=name, ttl_ms=86_400_000).status == 201
+    take_for_a_day(api, name)
     streaming = {"Accept": "text/event-stream"}
     with (
         http_client(web.address, token) as http,
@@ -502,19 +508,67 @@ def test_an_open_transaction_a_lease_and_a_stream_end_with_the_access(loss, shel
         superuser.execute(f"INSERT INTO {name} VALUES (1)")  # this waits for the transaction's lock
         assert "event: error" in list(lines)
     assert "fence" in ApiClient(web.address, web.token).txn_status(id).body["reason"]  # and not the idle timeout
-    assert post(ApiClient(web.address, web.token), "/api/v1/locks", name=name, wait_ms=60_000).status == 201
+    assert post(ApiClient(web.address, web.token), LOCKS, name=name, wait_ms=60_000).status == 201
 
 
-def test_a_lease_belongs_to_the_token_that_has_renewed_it_last(shell, web):
-    new_user(shell, "lou", ["writers"])
+def take_for_a_day(api, name):
+    response = post(api, LOCKS, name=name, ttl_ms=DAY_MS)
+    assert response.status == 201, response
+    return response.body["id"]
+
+
+def held_locks(cluster, prefix):
+    with cluster.client() as client:
+        return {claim.name: claim.expires_at for claim in client.locks() if claim.name.startswith(prefix)}
+
+
+def test_a_lease_ends_with_the_access_although_its_server_has_restarted(cluster, shell, web):
+    losses = {f"restart_{loss}": change for loss, change in (LOSSES | {"user": "user.delete()"}).items()}
+    for name in ("restart_none", *losses):
+        new_user(shell, name, ["writers"])
+        take_for_a_day(new_token(shell, web, name), name)
+    web.stop()
+    web.start()
+    held = {"restart_none", *losses}
+    for name, change in losses.items():
+        assert set(held_locks(cluster, "restart_")) == held
+        shell(f"user = User.objects.get(username={name!r}); {change}; None")
+        held.remove(name)
+    assert set(held_locks(cluster, "restart_")) == held
+
+
+def test_a_token_ends_only_its_own_leases_and_a_deactivation_all(cluster, shell, web):
+    pk = new_user(shell, "lou", ["writers"])
+    old, new = (new_token(shell, web, "lou") for _ in range(2))
+    take_for_a_day(old, "lou_old")
+    take_for_a_day(new, "lou_new")
+    with cluster.client() as client:
+        client.on_behalf_of(pk).take_lease("lou_untagged", 600)  # as SQL sessions and version 0.5.0 take them
+    shell("AuthToken.objects.filter(user=user).earliest('created').delete(); None")
+    assert set(held_locks(cluster, "lou_")) == {"lou_new", "lou_untagged"}
+    shell(LOSSES["log-in"])
+    assert not held_locks(cluster, "lou_")
+
+
+def test_a_lease_does_not_outlast_the_expiry_of_its_token(cluster, shell, web):
+    new_user(shell, "expiring", ["writers"])
+    shell("from datetime import timedelta")
+    api = ApiClient(web.address, shell("AuthToken.objects.create(user, timedelta(hours=1))[1]"))
+    taken = post(api, LOCKS, name="expiring_taken", ttl_ms=DAY_MS).body
+    assert 3_000_000 < taken["ttl_ms"] <= 3_600_000
+    renewed = post(api, LOCKS, name="expiring_renewed").body["id"]
+    assert post(api, f"{LOCKS}/{renewed}/renew", ttl_ms=DAY_MS).status == 204
+    hours = [(end - datetime.now(UTC)) / timedelta(hours=1) for end in held_locks(cluster, "expiring_").values()]
+    assert [round(each) for each in hours] == [1, 1]
+
+
+def test_a_server_that_has_not_heard_of_a_revocation_grants_no_long_lease(cluster, shell, web):
     new_user(shell, "max", ["writers"])
-    old, new, stranger = (new_token(shell, web, name) for name in ("lou", "lou", "max"))
-    kept, lost = (post(old, "/api/v1/locks", name=name, ttl_ms=600_000).body["id"] for name in ("kept", "lost"))
-    assert post(new, f"/api/v1/locks/{kept}/renew", ttl_ms=600_000).status == 204
-    assert post(stranger, f"/api/v1/locks/{lost}/renew").status == 409
-    shell("AuthToken.objects.filter(user__username='lou').earliest('created').delete(); None")
-    eventually(lambda: not new.request("GET", "/api/v1/locks?name=lost").body["results"])
-    assert post(new, f"/api/v1/locks/{kept}/renew").status == 204
+    api = new_token(shell, web, "max")
+    assert works(api)  # the server caches the token
+    shell(LOSSES["token"])
+    assert post(api, LOCKS, name="max_late", ttl_ms=DAY_MS).status == 401
+    eventually(lambda: not held_locks(cluster, "max_"))
 
 
 @pytest.mark.parametrize("loss", ["password", "log-in", "log-out"])

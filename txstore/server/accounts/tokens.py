@@ -1,4 +1,4 @@
-"""Finds the tokens that end together, because one has made the other."""
+"""Finds the tokens that end together, because one has made the other, and tags their leases."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -7,7 +7,15 @@ from django.contrib.auth.models import User
 from django.utils import timezone
 from knox.models import AuthToken
 
+from txstore.protocol.lock_table import TAG_DIGITS
 from txstore.server.models import TokenMaker
+
+ADMIN_TOKEN_TAG = "0" * TAG_DIGITS  # marks the leases of the data directory's token
+
+
+def lease_tag(digest: str) -> str:
+    """Returns the tag that marks the leases of the token with this digest."""
+    return digest[:TAG_DIGITS]
 
 
 def with_descendants(digests: Iterable[str]) -> set[str]:

@@ -20,6 +20,7 @@ from typing import Any, ClassVar, NamedTuple, get_type_hints
 
 from django.contrib.auth.models import User
 from django.http import HttpResponse
+from knox.models import AuthToken
 from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
@@ -36,6 +37,7 @@ class ApiRequest(Request):
     """The type of an endpoint's request. It has a user, because `HasPermission` has refused any other."""
 
     user: User
+    auth: AuthToken | None  # None stands for the data directory's token
 
 
 class StoreView(APIView):

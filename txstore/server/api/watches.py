@@ -1,7 +1,7 @@
 """Ends what a token or a browser's session has begun once that stops working, or its user loses the right to it.
 
-Each request is authenticated at its start. A *watch* covers what lasts longer: an open transaction, a lease, a stream,
-or a slow request. A thread checks all watches each second. That is cheap, because the tokens are cached (auth.py).
+Each request is authenticated at its start. A *watch* covers what lasts longer: an open transaction, a stream, or a
+slow request. A thread checks all watches each second. That is cheap, because the tokens are cached (auth.py).
 """
 
 import logging
@@ -20,7 +20,6 @@ from txstore.server import store
 from txstore.server.accounts.browser_sessions import BrowserSession
 from txstore.server.api import auth
 from txstore.server.api.fields import MAX_TIMEOUT_MS
-from txstore.server.models import WRITE
 from txstore.server.roles.admission import Action, is_admitted
 
 INTERVAL_S = 1.0
@@ -66,18 +65,6 @@ class TransactionWatcher:
 
 
 transaction_watcher = TransactionWatcher()
-
-
-def watch_lease(id: str, user: int, header: str, ttl_ms: int) -> None:
-    """Watches a lease under the key `(user, id)`, for as long as it can last after a request for `ttl_ms`."""
-    until = time.monotonic() + (MAX_TIMEOUT_MS + ttl_ms) / 1000
-    earlier = watches.get((user, id))  # a renewal that would shorten the lease may fail
-    watches[user, id] = Watch(
-        header,
-        lambda: store.cluster().on_behalf_of(user).release_lease(id),
-        lambda owner: owner.has_perm(WRITE),
-        until if earlier is None else max(until, earlier.until),
-    )
 
 
 def start() -> None:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import msgspec
 
 from txstore.errors import UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError, TxnOutcome
-from txstore.protocol import audit
+from txstore.protocol import audit, library_sql
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.roles import STATE_TABLE
@@ -123,11 +123,11 @@ class Snapshot:
         return rows
 
 
-def write(before: Head, after: Head, changes: dict[str, Changes], log: Sequence[Statement] = ()) -> bool:
+def write(before: Head, after: Head, changes: dict[str, Changes], effects: Sequence[Statement] = ()) -> bool:
     """Applies the `changes` of each table, and replaces the head `before` with `after`, in one transaction.
 
-    That also runs the statements for the audit `log`. Returns False if the head is not `before` any more. An
-    empty `before` fills the table for the first time. Raises StoreError.
+    That also runs the `effects` on the leases and the audit log. Returns False if the head is not `before` any more.
+    An empty `before` fills the table for the first time. Raises StoreError.
     """
     if before:
         statements = [Statement(_REPLACE_HEAD, [encode(after), encode(before)], expect_rows=1)]
@@ -140,13 +140,15 @@ def write(before: Head, after: Head, changes: dict[str, Changes], log: Sequence[
     row_count = sum(map(len, changes.values()))
     timeout_s = (TIMEOUT_S if before else CREATE_TIMEOUT_S) + ROW_TIMEOUT_S * row_count
     try:
-        store.cluster().submit(Request([*statements, *log], min(round(timeout_s * 1000), MAX_TIMEOUT_MS)))
+        store.cluster().submit(Request([*statements, *effects], min(round(timeout_s * 1000), MAX_TIMEOUT_MS)))
     except ExpectationFailed, ConstraintViolation:
         return False
     except StoreError as error:
-        if (error.info.sqlstate, error.info.statement) == (UNDEFINED_TABLE, len(statements)):
-            store.cluster().execute(audit.CREATE_TABLE, timeout=CREATE_TIMEOUT_S)
-            return write(before, after, changes, log)
+        if error.info.sqlstate == UNDEFINED_TABLE and error.info.statement >= len(statements):
+            is_of_locks = effects[error.info.statement - len(statements)].sql == library_sql.LOCK_REVOKE
+            create = library_sql.LOCK_CREATE if is_of_locks else audit.CREATE_TABLE
+            store.cluster().execute(create, timeout=CREATE_TIMEOUT_S)
+            return write(before, after, changes, effects)
         if error.info.outcome != TxnOutcome.HAPPENED:
             raise
     return True

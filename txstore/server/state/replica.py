@@ -206,8 +206,8 @@ def _try_publish(before: dict[str, Rows], changes: dict[str, Changes], review: R
             raise Conflict(CONFLICT) from error
     # The review sees the rows that the store will have. What it writes holds only for those, so a retry undoes that.
     execute("SAVEPOINT review")
-    log = review(before, set(changes))
-    is_written = _write(snapshot.head, _changes_since(before), log) if snapshot.head else _fill_store(log)
+    effects = review(before, set(changes))
+    is_written = _write(snapshot.head, _changes_since(before), effects) if snapshot.head else _fill_store(effects)
     if not is_written:
         execute("ROLLBACK TO review")
     return is_written
@@ -230,7 +230,7 @@ def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot
 
 
 def _write(
-    before: Head, changes: dict[str, Changes], log: Sequence[Statement] = (), *, has_newest_tasks: bool = False
+    before: Head, changes: dict[str, Changes], effects: Sequence[Statement] = (), *, has_newest_tasks: bool = False
 ) -> bool:
     """Writes the changes to the store, with new versions of their tables. Returns False if its head is not `before` any
     more. With `has_newest_tasks`, the head records that the store has received the periodic tasks of all migrations.
@@ -238,12 +238,12 @@ def _write(
     after = before | {name: Version(secrets.token_hex(8), last_id(name)) for name in changes}
     if has_newest_tasks:
         after[_TASKS_MIGRATION] = Version(_newest_tasks_migration(), 0)
-    if is_written := remote.write(before, after, changes, log):
+    if is_written := remote.write(before, after, changes, effects):
         _save_head(after)
     return is_written
 
 
-def _fill_store(log: Sequence[Statement] = ()) -> bool:
+def _fill_store(effects: Sequence[Statement] = ()) -> bool:
     """Copies the whole replica into a store that has no shared rows. Returns False if another host was faster.
 
     The admin's API token is added first, so that the hosts share it.
@@ -251,7 +251,7 @@ def _fill_store(log: Sequence[Statement] = ()) -> bool:
     if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # if it is read-only, the operator manages the token
         execute(f"INSERT OR IGNORE INTO {ADMIN_TOKEN} VALUES (1, %s)", encrypt(settings.DATA_DIR.api_token()))
     everything: dict[str, Changes] = {name: dict(table.rows()) for name, table in shared_tables().items()}
-    return _write({}, everything, log, has_newest_tasks=True)
+    return _write({}, everything, effects, has_newest_tasks=True)
 
 
 def _publish_migrated_rows() -> None:

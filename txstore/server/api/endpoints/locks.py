@@ -3,27 +3,31 @@
 import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from typing import Annotated
 
+from django.utils import timezone
 from msgspec import Meta, Struct
+from rest_framework.exceptions import AuthenticationFailed, PermissionDenied
 
-from txstore.errors import LockLost, NotFound, TooManyRequests
+from txstore.errors import NotFound, StoreError, TooManyRequests, Unavailable
 from txstore.protocol.json_values import time_to_json
 from txstore.protocol.leases import MAX_TTL_S, MIN_TTL_S
 from txstore.protocol.lock_table import MAX_NAME_BYTES
 from txstore.server import store
-from txstore.server.api import examples, fields
+from txstore.server.accounts.tokens import ADMIN_TOKEN_TAG, lease_tag
+from txstore.server.api import auth, examples, fields
 from txstore.server.api.base import ApiRequest, StoreView, endpoint
 from txstore.server.api.fields import Input, LeaseId, doc, matching
-from txstore.server.api.watches import watch_lease, watches
 from txstore.server.models import WRITE
+from txstore.server.state import follower
 
 LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_NAME_BYTES} printable ASCII characters")]
 TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), doc("How long the lease lasts.")]
 # One user may have this many requests that wait for a lock. Each blocks one of the user's threads in the web server.
 # Some must stay free, because the same user may hold the lock, and need to renew or release it.
 MAX_WAITING = 4
+FIRST_TTL_MS = 5_000  # a grant lasts at most this long until `_renew` has checked its token again
 
 _waiters = Counter[int]()  # the number of waiting requests, by user
 _waiters_lock = threading.Lock()
@@ -97,10 +101,18 @@ class LocksView(StoreView):
         cluster = store.on_behalf_of(request.user)
         # Even in four bytes each, 70 characters fit into MAX_NAME_BYTES.
         holder = body.holder or request.user.get_username()[:70]
+        tag = ADMIN_TOKEN_TAG if request.auth is None else lease_tag(request.auth.digest)
+        ttl_ms = min(body.ttl_ms, FIRST_TTL_MS)
         with _waiting(request.user.pk) if body.wait_ms else nullcontext():
-            lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)
-        watch_lease(lease.id, request.user.pk, request.META["HTTP_AUTHORIZATION"], body.ttl_ms)
-        return Lease(lease.id, str(lease.token), body.ttl_ms)
+            lease = cluster.take_lease(body.name, ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000, tag)
+        if ttl_ms < body.ttl_ms:
+            try:
+                ttl_ms = _renew(request, lease.id, body.ttl_ms)
+            except StoreError as error:
+                with suppress(StoreError):
+                    cluster.release_lease(lease.id)
+                raise Unavailable(f"the lock {body.name!r} was not taken: {error}") from error
+        return Lease(lease.id, str(lease.token), ttl_ms)
 
 
 class LeaseView(StoreView):
@@ -110,9 +122,7 @@ class LeaseView(StoreView):
 
     @endpoint("release_lease", "Release a named lock", errors=(504,))
     def delete(self, request: ApiRequest, id: LeaseId) -> None:
-        is_released = store.on_behalf_of(request.user).release_lease(id)
-        watches.pop((request.user.pk, id), None)
-        if not is_released:
+        if not store.on_behalf_of(request.user).release_lease(id):
             raise NotFound("You have no such lease: it has expired or was released.")
 
 
@@ -121,13 +131,26 @@ class RenewView(StoreView):
 
     @endpoint("renew_lease", "Make the lease of a named lock last longer", errors=(409, 504))
     def post(self, request: ApiRequest, id: LeaseId, body: Renewal) -> None:
-        # The watch comes first, because the renewal may commit although this request is stopped.
-        watch_lease(id, request.user.pk, request.META["HTTP_AUTHORIZATION"], body.ttl_ms)
-        try:
-            store.on_behalf_of(request.user).renew_lease(id, body.ttl_ms / 1000)
-        except LockLost:
-            watches.pop((request.user.pk, id), None)
-            raise
+        _renew(request, id, body.ttl_ms)
+
+
+def _renew(request: ApiRequest, id: str, ttl_ms: int) -> int:
+    """Makes a lease last for `ttl_ms`, or until the request's token expires. Returns the milliseconds that it has set.
+
+    A change of access deletes the leases that exist by then (txstore/server/state/access/leases.py). This server may
+    have granted one later, before it heard of the change. So it first checks the token against the newest rows.
+    """
+    follower.catch_up()
+    user = auth.user_of(request.META["HTTP_AUTHORIZATION"])
+    if user is None:
+        raise AuthenticationFailed("The token was revoked or has expired, or its user is not active.")
+    if not user.has_perm(WRITE):
+        raise PermissionDenied
+    if request.auth is not None and request.auth.expiry is not None:
+        left_s = (request.auth.expiry - timezone.now()).total_seconds()
+        ttl_ms = min(ttl_ms, int(1000 * max(left_s, MIN_TTL_S)))
+    store.on_behalf_of(user).renew_lease(id, ttl_ms / 1000)
+    return ttl_ms
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 from txstore.protocol.requests import Statement
 from txstore.server.accounts import actors
-from txstore.server.state.access import consequences, descriptions, rules
+from txstore.server.state.access import consequences, descriptions, leases, rules
 from txstore.server.state.access.accounts import RIGHTS_TABLES, TOKENS, Accounts, Transition
 from txstore.server.state.tables import ADMIN_TOKEN, Rows
 
@@ -11,8 +11,8 @@ def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
     """Reviews SQLite's open transaction, which has the changes of all other hosts by now, and may add writes to it.
 
     `before` has the former rows of the tables that it has touched, and `written` the names of those that it has
-    changed. Returns the statements for the audit log, which must commit with it. Raises Forbidden or another
-    StoreError.
+    changed. Returns the statements that end leases and write the audit log, which must commit with it. Raises
+    Forbidden or another StoreError.
     """
     if written.isdisjoint({*RIGHTS_TABLES, TOKENS, ADMIN_TOKEN}) or actors.only_checks_password.get():
         return []
@@ -20,8 +20,9 @@ def review(before: dict[str, Rows], written: set[str]) -> list[Statement]:
     transition = _transition(before)
     rules.check(transition, actor)
     consequences.apply(transition, actor)
-    changes = descriptions.describe(_transition(before))
-    return [actor.log(changes)] if changes else []
+    complete = _transition(before)
+    changes = descriptions.describe(complete)
+    return leases.revocations(complete) + ([actor.log(changes)] if changes else [])
 
 
 def _transition(before: dict[str, Rows]) -> Transition:
