@@ -465,8 +465,8 @@ class SqlSession:
         if block.unfetched_portals - {portal.created_at for _, portal in self.portals.items() if portal.is_holdable}:
             self.transactions.roll_back()
             raise NotSupported(
-                "leaving rows of a cursor unfetched if its query has effects, such as writes or nextval: fetch all"
-                " rows, or use LIMIT. The transaction is rolled back"
+                "the store cannot commit the effects of a query whose rows were not all fetched: fetch them all, or"
+                " use LIMIT. The transaction is rolled back"
             )
 
     async def roll_back_to(self, name: str) -> None:

@@ -320,8 +320,8 @@ class _Run(Evaluation):
             self._discovery.is_block or withholding.has_own_code(database, reached, written)
         )
         self._discovery.is_guarded |= has_own_code
-        is_dynamic = "execute" in words | in_text
-        self._guard = withholding.Guard(database, usable if is_dynamic else reached, self._with_rows, has_own_code)
+        usable = usable if "execute" in words | in_text else reached
+        self._guard = withholding.Guard(database, usable, self._with_rows, has_own_code, bool(written))
         database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
         self._refuse_broken_parts()
         self._ids = {obj.name: id for id, obj in database.objects().items()}

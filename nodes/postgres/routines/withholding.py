@@ -25,6 +25,7 @@ import re
 from collections.abc import Container, Iterable
 from functools import cached_property
 
+from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.routines.recorder import functions_in
 from nodes.sql import routines, tree
@@ -49,16 +50,22 @@ class Guard:
     """Knows which tables one run must close if it is guarded.
 
     `reached` has the entries that the statement may use, and `with_rows` the tables of which the run has rows.
-    `has_own_code` says whether the caller has code among these entries, or sends a DO block. The run sets `closed_ids`
-    to the ids of its closed tables and gates.
+    `has_own_code` says whether the caller has code among these entries, or sends a DO block, and `writes` whether the
+    statement is known to write. The run sets `closed_ids` to the ids of its closed tables and gates.
     """
 
     def __init__(
-        self, database: EmbeddedDatabase, reached: list[TableDef], with_rows: list[TableDef], has_own_code: bool
+        self,
+        database: EmbeddedDatabase,
+        reached: list[TableDef],
+        with_rows: list[TableDef],
+        has_own_code: bool,
+        writes: bool,
     ) -> None:
         self._database = database
         self._reached = reached
         self._has_own_code = has_own_code
+        self._writes = writes
         self.has_withheld_rows = any(_lacks_privilege(database, table, ["SELECT"]) for table in with_rows)
         self.closed_ids: list[str] = []
 
@@ -67,14 +74,23 @@ class Guard:
         """Returns the names of the tables that the code of other roles may use, and that the caller does not control.
 
         A view counts as such code only if the caller's code can query it. The rows of the statement's own plan are
-        complete before any run has withheld rows.
+        complete before any run has withheld rows, and that plan fires no trigger unless it writes.
         """
         database = self._database
         kinds = (*ROUTINES, EntryKind.VIEW) if self._has_own_code else ROUTINES
         foreign = [entry for entry in self._reached if entry.kind in kinds and not _is_own(database, entry)]
-        is_dynamic = any("execute" in routines.names_in(entry.script) for entry in foreign if entry.kind in ROUTINES)
-        used = self._reached if is_dynamic else database.with_named(foreign)
+        if not (self._has_own_code or self._writes):
+            foreign = [entry for entry in foreign if "\n RETURNS trigger\n" not in entry.script]
+        used = closure(foreign, self._used_by)
+        if any("execute" in routines.names_in(entry.script) for entry in used if entry.kind in ROUTINES):
+            used = self._reached
         return {entry.name for entry in used if entry.kind == EntryKind.TABLE and not _is_controlled(database, entry)}
+
+    def _used_by(self, entry: TableDef) -> list[TableDef]:
+        """A trigger often has the name of its function, which does not use the trigger's table for that."""
+        catalog = self._database.entries
+        named = [other for other in routines.named_by(catalog, entry) if other.kind != EntryKind.TRIGGER]
+        return [*catalog.dependencies(entry), *catalog.parts(entry), *named]
 
     def with_related(self, keys: Iterable[ForeignKeyRef]) -> set[str]:
         """Returns `tables`, and the other table of each of these foreign keys that has one of them."""

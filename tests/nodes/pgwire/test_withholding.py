@@ -55,7 +55,7 @@ def prober(server):
         root.execute("DROP DATABASE withheld WITH (FORCE)")
 
 
-def is_locked(server, table: str, id: int, key: str = "id") -> bool:
+def is_locked(server, table: str, id: int | str, key: str = "id") -> bool:
     with server.connect(dbname="withheld") as other:
         other.execute("SET default_transaction_isolation = serializable")  # this also locks a key without a row
         try:
@@ -280,6 +280,18 @@ def test_a_guarded_call_does_what_it_does_for_a_superuser(owner, prober, body, l
             outcomes.append([connection.execute(query).fetchone() for query in queries])
     owner.execute("DROP FUNCTION work")
     assert outcomes[0] == outcomes[1]
+
+
+def test_the_trigger_of_a_queried_table_does_not_make_a_guarded_query_read_it_whole(server, owner, prober):
+    owner.execute("""CREATE TABLE orders (shop date, id int, PRIMARY KEY (shop, id));
+        INSERT INTO orders SELECT '2026-01-01'::date + n % 2, n FROM generate_series(1, 50) AS n;
+        CREATE FUNCTION audit() RETURNS trigger SECURITY DEFINER LANGUAGE plpgsql
+            AS $$ BEGIN INSERT INTO moved SELECT count(*) FROM orders; RETURN NULL; END $$;
+        CREATE TRIGGER audit AFTER INSERT ON orders EXECUTE FUNCTION audit(); GRANT SELECT ON orders TO prober""")
+    with prober.transaction():
+        query = "SELECT count(*) FROM orders WHERE shop = '2026-01-01' AND id < 7 AND is_known(id)"
+        assert prober.execute(query).fetchone() == (3,)
+        assert not is_locked(server, "orders", "'2026-01-02'", "shop")
 
 
 def test_a_guarded_call_reads_no_whole_table_for_a_generated_key_or_a_parent(server, owner, prober):

@@ -111,7 +111,9 @@ def selected_ids(definitions: list[SchemaObject], database: str, table: str) -> 
     """
     databases = by_database(definitions)
     if database and database not in databases:
-        raise BackupError(f"there was no database {database} at that time: give the name that it had then")
+        raise BackupError(
+            f"there was no database {database} at that time: give the name that it had then, or a time before its drop"
+        )
     if database in BUILT_IN and database != DEFAULT_DATABASE and not table:
         raise BackupError(f"the built-in database {database} is restored only with the whole store, or table by table")
     if not database and not table:
