@@ -10,6 +10,7 @@ import openpyxl
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import xlsxwriter
 
 from tests.support.bulk import layout_of, read_rows, workbook
 from txstore.client.bulk.options import LoadOptions
@@ -174,3 +175,23 @@ def test_what_a_sheet_cannot_hold_is_refused() -> None:
     with pytest.raises(TooLarge, match="a has more in A2"):
         writer.add([["😀" * 16_384]])
     writer.close()
+
+
+@pytest.mark.parametrize("row", [["", ""], ["", None]])
+def test_an_unloaded_row_of_empty_texts_is_no_empty_row(row: list[str | None]) -> None:
+    layout = layout_of(id="text", note="text")
+    writer = SheetWriter([("id", "text"), ("note", "text")], file := io.BytesIO())
+    writer.add([row])
+    writer.close()
+    assert read_rows("xlsx", file.getvalue(), layout) == [(2, row)]
+    line = ",".join("" if value is None else '""' for value in row)
+    assert read_rows("csv", f"id,note\n{line}\n,\n".encode(), layout) == [(2, row)]
+
+
+@pytest.mark.parametrize("in_place", [True, False])
+@pytest.mark.parametrize("text", ["Unit_x0020_Price", "_x0041_x0042_", "a\r\nb\x01"])
+def test_a_text_that_looks_like_an_escape_of_xlsx_is_kept(text: str, in_place: bool) -> None:
+    """An unload writes each text in its cell, and a spreadsheet in a table of shared strings."""
+    with xlsxwriter.Workbook(file := io.BytesIO(), {"constant_memory": in_place}) as book:
+        book.add_worksheet().write_column(0, 0, ["a", text])
+    assert read_rows("xlsx", file.getvalue(), layout_of(a="text")) == [(2, [text])]

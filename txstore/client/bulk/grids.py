@@ -15,7 +15,7 @@ from txstore.client.bulk import records
 from txstore.client.bulk.layout import TableLayout
 from txstore.client.bulk.options import LoadOptions, ambiguity
 from txstore.client.bulk.records import Field, Record, lines_of, parse_error
-from txstore.client.bulk.spellings import Respeller
+from txstore.client.bulk.spellings import Respeller, has_empty_text
 from txstore.client.bulk.values import quoted
 
 DELIMITERS = ",;\t|"
@@ -130,9 +130,15 @@ def below_header(
     width = len(cells)
     unnamed = [index for index, cell in enumerate(cells) if _is_blank(cell) and _text(cell) not in layout.by_name]
     names = _names(header, [_text(cell) for index, cell in enumerate(cells) if index not in unnamed], layout)
-    # An unload writes a row of NULLs as an empty row, but only a table that requires no value can have one.
-    may_be_unloaded = header.is_exact and not any(column.is_required for column in layout.columns)
-    keeps_empty_rows = options.empty_rows == "keep" if options.empty_rows else may_be_unloaded
+    required = [column for column in layout.columns if column.is_required]
+
+    def keeps(empty_row: list[Field]) -> bool:
+        """By default, an empty row is kept if an unload may have written it for NULLs and empty texts."""
+        if options.empty_rows:
+            return options.empty_rows == "keep"
+        by_name = dict(zip(header.cells, empty_row, strict=False))
+        return header.is_exact and all(by_name.get(column.name) == "" and has_empty_text(column) for column in required)
+
     for line, values in rows:
         if not values and width == 1:
             values = [None]
@@ -140,7 +146,7 @@ def below_header(
             if all(map(_is_blank, values)):
                 continue
             raise parse_error(line, f"the row has {len(values)} fields, and the header has {width}")
-        if not values[0] and not keeps_empty_rows and _is_empty_row(values):
+        if not values[0] and _is_empty_row(values) and not keeps(values):
             continue
         for index in reversed(unnamed):
             if not _is_blank(values.pop(index)):

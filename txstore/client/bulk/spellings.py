@@ -105,6 +105,11 @@ class Respeller:
         self._is_plain = is_plain_file
 
 
+def has_empty_text(column: ColumnLayout) -> bool:
+    """Returns whether the empty text is passed on to this column, and not read as NULL."""
+    return column.base not in (*NUMBER_TYPES, *_DATE_TYPES, *JSON_TYPES, *_WITHOUT_EMPTY_TEXT)
+
+
 def _rules(record: Record, layout: TableLayout, reading: _Reading) -> list[_Rule]:
     """Returns the rules for records with the names of this one."""
     columns = [layout.by_name[name] for name in layout.names_for(record.names, record.line)]

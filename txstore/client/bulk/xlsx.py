@@ -22,7 +22,6 @@ import xlsxwriter
 from msgspec import Raw
 from openpyxl.cell.read_only import EMPTY_CELL
 from openpyxl.utils import get_column_letter
-from openpyxl.utils.escape import unescape
 
 from txstore.client.bulk import layout as limits
 from txstore.client.bulk.grids import HEAD_ROWS, GridRow, below_header, find_header
@@ -43,6 +42,9 @@ _NUMBER = re.compile(r"-?\d+(?:\.(\d+))?(e[+-]\d+)?")
 # Spreadsheets keep milliseconds, and disagree about the days before March 1900.
 _TIME = re.compile(r"\d{4}-\d\d-\d\d( \d\d:\d\d:\d\d(\.\d{1,3})?)?")
 _FIRST_DAY = "1900-03-01"
+# Programs escape only these characters. openpyxl's `unescape` takes all, and so would change a text such as a_x0020_b,
+# whose own escape openpyxl has removed already.
+_ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff]|FFF[EF])_")
 
 
 def from_xlsx(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
@@ -88,7 +90,7 @@ def _rows(books: ExitStack, file: IO[bytes], name: str, data_only: bool) -> Iter
 
 
 def _title(value: object) -> Field:
-    return None if value is None else unescape(str(value))
+    return None if value is None else _ESCAPE.sub(lambda escape: chr(int(escape[1], 16)), str(value))
 
 
 def _fields(
