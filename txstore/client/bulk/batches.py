@@ -6,10 +6,10 @@ without a value for it ask for its default. So a row's line does not depend on w
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from msgspec import Struct
+from msgspec import Raw, Struct
 
 from txstore.client.bulk.layout import ColumnLayout, TableLayout, advance_sequence_sql
 from txstore.client.bulk.records import Record, parse_error
@@ -20,6 +20,7 @@ from txstore.protocol.requests import Statement
 BATCH_ROWS = 5_000
 BATCH_BYTES = 1 << 20
 DEFAULT = "\\D"  # without quotes, this field stands for the column's default
+_NULL = Raw(b"null")
 
 
 class CopyRow(Struct, array_like=True, gc=False):
@@ -31,7 +32,7 @@ class CopyRow(Struct, array_like=True, gc=False):
     line: int
     text: bytes
     width: int
-    serials: list[str]
+    serials: Sequence[str]
 
 
 class LoadBatch(NamedTuple):
@@ -84,12 +85,12 @@ def batches(
         if count < skip:
             continue
         row = encoder.row(record)
-        if max_rows and rows and size + len(row.text) > BATCH_BYTES:
+        size += len(row.text)
+        if size > BATCH_BYTES and max_rows and rows:
             yield LoadBatch(layout.sql_name, encoder.columns, rows, date_order)
             rows = []
-            size = 0
+            size = len(row.text)
         rows.append(row)
-        size += len(row.text)
         if len(rows) == max_rows:
             yield LoadBatch(layout.sql_name, encoder.columns, rows, date_order)
             rows = []
@@ -131,8 +132,11 @@ class _RowEncoder:
                     fields.append(missing)
                 elif (value := values[index]) is None:
                     fields.append("")
-                elif not isinstance(value, str):
-                    fields.append(field_of(value, base, parts))
+                elif type(value) is Raw:
+                    json = "" if value == _NULL else str(value, "utf-8")
+                    # CSV spells numbers, Booleans and strings without escapes as JSON does.
+                    needs_rewriting = "\\" in json or "[" in json or "{" in json
+                    fields.append(field_of(json, base, parts) if needs_rewriting else json)
                 elif not value or "," in value or '"' in value or "\n" in value or "\r" in value or value == DEFAULT:
                     fields.append(quoted(value))
                 else:
@@ -142,7 +146,8 @@ class _RowEncoder:
             raise parse_error(record.line, f"no column holds such a value: {error}") from None
         if 0 in text:
             raise BadRequest("no column holds the character NUL", sqlstate="22P05", detail={"line": record.line})
-        return CopyRow(record.line, text, len(fields), [fields[index] for index in self._serial_indexes])
+        serials = [fields[index] for index in self._serial_indexes] if self._serial_indexes else ()
+        return CopyRow(record.line, text, len(fields), serials)
 
 
 class PendingBatches:

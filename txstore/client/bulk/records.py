@@ -73,7 +73,7 @@ def from_json_lines(file: IO[bytes], encoding: str) -> Iterator[Record]:
                 except (ValueError, RecursionError) as error:
                     hint = " (JSON has no NaN or Infinity: write null, or a string)" * ("NaN" in line or "Inf" in line)
                     raise parse_error(number, f"the line is not a JSON object: {error}{hint}") from None
-                yield Record(number, tuple(row), list(row.values()))
+                yield Record(number, (*row,), [*row.values()])
 
 
 def from_dict(line: int, row: Mapping[str, Any]) -> Record:

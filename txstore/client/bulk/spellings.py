@@ -6,6 +6,7 @@ to PostgreSQL, which reads it or refuses it.
 
 from __future__ import annotations
 
+import operator
 import re
 from collections.abc import Callable, Iterator
 from decimal import Decimal
@@ -37,15 +38,10 @@ _WITH_DECIMAL = {
 }
 
 
-class _Rule(NamedTuple):
-    """Says how the values at the `place` of a record are checked. `respell` gets the line and each value that is not
-    plain.
-    """
-
-    place: int
-    is_plain_text: Callable[[str], object]
-    is_plain_json: Callable[[Raw], object]
-    respell: Callable[[int, str | Raw], Field]
+_Rule = tuple[int, Callable[[str], object], Callable[[Raw], object], Callable[[int, str | Raw], Field]]
+"""A place in a record, the tests for a plain text and for plain JSON there, and the function that gets the line and any
+other value. Python unpacks a tuple faster than a NamedTuple.
+"""
 
 
 class _Reading(NamedTuple):
@@ -119,9 +115,10 @@ def _rules(record: Record, layout: TableLayout, reading: _Reading) -> list[_Rule
 
 def _rule(place: int, column: ColumnLayout, layout: TableLayout, reading: _Reading) -> _Rule | None:
     def rule(text: str, raw: str, respell: Callable[..., Field]) -> _Rule:
-        """Takes the patterns of plain texts and of plain JSON. Without the first, only the empty text is not plain."""
+        """Takes the patterns of plain texts and of plain JSON. Without one, only the empty text is not plain."""
         is_plain_text = re.compile(text, re.ASCII).match if text else bool
-        return _Rule(place, is_plain_text, re.compile(raw.encode()).match, partial(respell, column, reading))
+        is_plain_json = re.compile(raw.encode()).match if raw else partial(operator.ne, Raw(b'""'))
+        return place, is_plain_text, is_plain_json, partial(respell, column, reading)
 
     if column.base in INTEGER_TYPES:
         return rule(r"-?\d+\Z", r"-?\d+\Z|null", _integer)
@@ -134,7 +131,7 @@ def _rule(place: int, column: ColumnLayout, layout: TableLayout, reading: _Readi
         return rule(r"(?!)", r"null", _date)
     if column.base in JSON_TYPES:
         return rule("", r'[^"]', _json)
-    return rule("", r'(?!"")', _null) if column.base in _WITHOUT_EMPTY_TEXT else None
+    return rule("", "", _null) if column.base in _WITHOUT_EMPTY_TEXT else None
 
 
 def _text(value: str | Raw) -> str:

@@ -14,12 +14,9 @@ _decode_list = json.Decoder(list[Raw]).decode
 _decode_object = json.Decoder(dict[str, Raw]).decode
 
 
-def field_of(value: Raw, type: str, parts: TypeParts) -> str:
-    """Returns the field for a value of the base type `type`. It is empty for NULL. Raises ValueError."""
-    text = str(value, "utf-8")
-    if text[0] in "[{" or "\\" in text:
-        return quoted(_text(text.encode(), type, parts).decode())
-    return "" if text == "null" else text  # CSV spells numbers, Booleans and strings without escapes as JSON does
+def field_of(value: str, type: str, parts: TypeParts) -> str:
+    """Returns the field for a string, a list or an object, as a value of the base type `type`. Raises ValueError."""
+    return quoted(_text(value.encode(), type, parts).decode())
 
 
 def quoted(text: str) -> str:
