@@ -26,7 +26,14 @@ from txstore.client import arguments, pages
 from txstore.client.arguments import AsOf
 from txstore.client.bulk import formats
 from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, PendingBatches, batches
-from txstore.client.bulk.layout import MAX_SHEET_ROWS, FileFormat, TableLayout, describe, too_many_for_sheet
+from txstore.client.bulk.layout import (
+    MAX_SHEET_ROWS,
+    FileFormat,
+    TableLayout,
+    describe,
+    show_search_path,
+    too_many_for_sheet,
+)
 from txstore.client.bulk.options import DEFAULT_OPTIONS, LoadOptions
 from txstore.client.bulk.records import Record, from_dict
 from txstore.client.bulk.spellings import Respeller
@@ -284,7 +291,7 @@ class BulkMixin(ABC):
         format = formats.format_of(format, _name_of(target))
         layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
         if format == FileFormat.XLSX and not shard:  # the writer would find this out only after a million rows
-            counting = Statement(f"SELECT count(*) FROM {layout.sql_name}", settings=())
+            counting = Statement(f"SELECT count(*) FROM {layout.sql_name}")
             reply = await self.submit(self._request([counting], timeout, as_of=ts))
             if reply.results[0].rows[0][0] > MAX_SHEET_ROWS:
                 raise too_many_for_sheet()
@@ -316,9 +323,14 @@ class BulkMixin(ABC):
 
     async def _layout(self, table: str, timeout: float | None, as_of: AsOf = "") -> tuple[TableLayout, int]:
         """Returns the table's layout at `as_of`, and the timestamp that `as_of` stands for."""
-        request = self._request([describe(table)], timeout, as_of=as_of)
-        request.read_only = True  # so it is sent again after a lost answer
-        reply = await self.submit(request)
+
+        async def read(statement: Statement, as_of: AsOf = "") -> Reply:
+            request = self._request([statement], timeout, as_of=as_of)
+            request.read_only = True  # so it is sent again after a lost answer
+            return await self.submit(request)
+
+        reply = await read(show_search_path())
+        reply = await read(describe(table, reply.results[0].rows[0][0]), as_of)
         return TableLayout(table, reply.results[0].rows), reply.ts
 
     async def _commit(self, batch: LoadBatch, key: UUID, load_ts: int, timeout: float | None) -> Reply:
@@ -339,7 +351,7 @@ class BulkMixin(ABC):
         if error.info.detail["is_comparable"]:
             await self.submit(self._request(batch.statements(), timeout, error.info.transaction))
         elif is_resized:  # 0.4.0 has committed it, and the number of its rows is all that is known
-            look_up = Statement(_HAS_BEFORE_ROW_TRIGGER, [layout.sql_name], settings=())
+            look_up = Statement(_HAS_BEFORE_ROW_TRIGGER, [layout.sql_name])
             reply = await self.submit(self._request([look_up], timeout))
             if reply.results[0].rows:
                 raise error

@@ -235,6 +235,25 @@ def test_a_missing_key_gets_the_default_in_any_line(client: Cluster, batch_rows:
     assert client.execute(f"INSERT INTO {name} DEFAULT VALUES RETURNING id").rows[0][0] > 50
 
 
+def test_the_search_path_finds_the_table_but_replaces_no_function_of_an_unload(client: Cluster) -> None:
+    client.execute("CREATE DATABASE overloaded")
+    client.execute("ALTER DATABASE overloaded SET search_path = sales, public")
+    own = client.in_database("overloaded")
+    own.execute("CREATE SCHEMA sales")
+    own.execute("CREATE TABLE sales.t (id SERIAL PRIMARY KEY)")
+    own.execute("CREATE TABLE t (id SERIAL PRIMARY KEY)")
+    own.load("t", [{"id": 7}])
+    own.load("public.t", [{"id": 3}])
+    own.execute("INSERT INTO sales.t DEFAULT VALUES")
+    own.execute("DELETE FROM sales.t WHERE id = 8")
+    own.execute("CREATE FUNCTION sales.to_json(int) RETURNS json LANGUAGE sql RETURN '0'::json")
+    own.execute("CREATE FUNCTION sales.quote_ident(name) RETURNS text LANGUAGE sql RETURN '1'")
+    assert unloaded(own, "t", "csv").read() == b"id\n7\n"
+    assert unloaded(own, "t", "jsonl").read() == b'{"id":7}\n'
+    assert unloaded(own, "public.t", "csv").read() == b"id\n3\n"
+    client.execute("DROP DATABASE overloaded")
+
+
 def test_a_load_and_rest_use_the_settings_of_their_database(client: Cluster, api: ApiClient) -> None:
     client.execute("CREATE DATABASE german")
     german = client.in_database("german")

@@ -51,7 +51,7 @@ class LoadBatch(NamedTuple):
             # COPY runs first, and refuses a field that is no integer.
             fields = [row.serials[index] for row in self.rows if index < len(row.serials)]
             values = ",".join([field for field in fields if field not in ("", DEFAULT)]).replace('"', "")
-            statements.append(Statement(advance_sequence_sql(column), [values], settings=()))
+            statements.append(Statement(advance_sequence_sql(column), [values]))
         return statements
 
     def copy(self) -> Statement:

@@ -1,4 +1,8 @@
-"""Describes a table's columns, and builds the statements that load and unload its rows."""
+"""Describes a table's columns, and builds the statements that load and unload its rows.
+
+*Invariant*: the database's search path only finds the table. These statements do not run on it, because an owner's
+functions and operators there could replace the built-in ones.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +43,11 @@ MAX_BOOLEANS = 1 << 20  # a longer array of booleans is unloaded to JSON lines a
 # ColumnLayout. A table without columns gives one row, whose column name is NULL. The first CASE gives the `base`
 # 'bpchar' to a CHAR without any length, even through domains, because `_output_expression` must keep its spaces. The
 # last value of the first row lists the table's `TypeParts` in JSON, each as a type, a part's name, and its type. The
-# value before it shows the order in which dates are read. A name without a schema is sought on the search path.
-# A dropped column or field has no base type.
-DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
+# value before it shows the order in which dates are read. A name without a schema is sought in the schemas $2.
+# The name in SQL holds on that path too, where COPY runs. A dropped column or field has no base type.
+DESCRIBE = r"""SELECT
+    CASE $2::text WHEN '{public}' THEN c.oid::regclass::text ELSE format('%I.%I', nspname, relname) END,
+    attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
     CASE WHEN pg_basetype(atttypid) = 'bpchar'::regtype AND (
         WITH RECURSIVE bases (id, length) AS (SELECT atttypid, atttypmod
             UNION ALL SELECT typbasetype, typtypmod FROM bases JOIN pg_type AS base ON base.oid = id)
@@ -67,7 +73,11 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
         replace(substring(pg_get_expr(adbin, adrelid) FROM '^nextval\(''(.*)''::regclass\)$'), '''''', ''''),
         pg_get_serial_sequence(c.oid::regclass::text, attname)))
 WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_schema')
-    AND CASE WHEN relname = $1::text THEN pg_table_is_visible(c.oid) ELSE nspname || '.' || relname = $1::text END
+    AND CASE WHEN relname = $1::text THEN nspname = (
+        SELECT schema FROM unnest($2::text::name[]) WITH ORDINALITY AS path (schema, place)
+            JOIN pg_namespace AS home ON home.nspname = schema
+            JOIN pg_class AS named ON named.relnamespace = home.oid AND named.relname = $1::text
+        ORDER BY place LIMIT 1) ELSE nspname || '.' || relname = $1::text END
 ORDER BY attnum"""
 
 _DATE_ORDERS = {"01 02": "mdy", "02 01": "dmy", "02 03": "ymd"}
@@ -104,9 +114,14 @@ class ColumnLayout(NamedTuple):
     is_required: bool
 
 
-def describe(table: str) -> Statement:
-    """Returns DESCRIBE for a table's name as a user gives it, under the settings of its database."""
-    return Statement(DESCRIBE, [table], settings=())
+def show_search_path() -> Statement:
+    """Returns the statement whose only value is the database's search path, as `describe` takes it."""
+    return Statement("SELECT pg_catalog.current_schemas(false)::pg_catalog.text", settings=())
+
+
+def describe(table: str, search_path: str) -> Statement:
+    """Returns DESCRIBE for a table's name as a user gives it. It shows the date order of the table's database."""
+    return Statement(DESCRIBE, [table, search_path], settings=(("search_path", "public"),))
 
 
 def too_many_for_sheet() -> TooLarge:
@@ -183,10 +198,9 @@ class TableLayout:
         query = (
             f"SELECT {', '.join(_output_expression(column, format) for column in self.columns)} FROM {self.sql_name}"
         )
-        settings = (("timezone", "UTC"),)  # only the search path is the database's, as in `describe`
         if format == FileFormat.CSV:
-            return Statement(f"COPY ({query}) TO STDOUT (FORMAT csv)", is_copy=True, settings=settings)
-        return Statement(query, settings=settings)
+            return Statement(f"COPY ({query}) TO STDOUT (FORMAT csv)", is_copy=True)
+        return Statement(query)
 
 
 def advance_sequence_sql(column: ColumnLayout) -> str:

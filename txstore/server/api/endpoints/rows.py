@@ -18,7 +18,7 @@ from txstore.client import Cluster, pages
 from txstore.client.arguments import NOW
 from txstore.client.bulk import formats, sandbox
 from txstore.client.bulk.batches import LoadBatch
-from txstore.client.bulk.layout import MEDIA_TYPES, PAGE_ROWS, FileFormat, TableLayout, describe
+from txstore.client.bulk.layout import MEDIA_TYPES, PAGE_ROWS, FileFormat, TableLayout, describe, show_search_path
 from txstore.client.bulk.options import DateOrder, DecimalMark, EmptyRows, JsonStrings, LoadOptions
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
@@ -154,7 +154,8 @@ class RowsView(StoreView):
 
 def _layout(cluster: Cluster, name: str, timeout_ms: int, as_of: str = "") -> tuple[TableLayout, int]:
     """Returns the table's layout, and the timestamp of the snapshot that shows it."""
-    reply = cluster.submit(requests.Request([describe(name)], timeout_ms, read_only=True, as_of=as_of))
+    path = cluster.submit(requests.Request([show_search_path()], timeout_ms, read_only=True)).results[0].rows[0][0]
+    reply = cluster.submit(requests.Request([describe(name, path)], timeout_ms, read_only=True, as_of=as_of))
     return TableLayout(name, reply.results[0].rows), reply.session_token
 
 

@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.client import Cluster
 from txstore.client.bulk.batches import BATCH_ROWS
-from txstore.client.bulk.layout import FORMATS, TableLayout, describe
+from txstore.client.bulk.layout import FORMATS, TableLayout, describe, show_search_path
 from txstore.client.bulk.options import DateOrder, DecimalMark, EmptyRows, JsonStrings, LoadOptions
 from txstore.client.loading import batch_key, committed_text
 from txstore.errors import KeyReused, StoreError, TxnOutcome
@@ -151,5 +151,5 @@ def _is_empty(cluster: Cluster, table: str) -> bool:
     def rows(statement: Statement) -> list[list[Any]]:
         return cluster.submit(Request([statement], round(TIMEOUT_S * 1_000), read_only=True)).results[0].rows
 
-    layout = TableLayout(table, rows(describe(table)))
-    return not rows(Statement(f"SELECT 1 FROM {layout.sql_name} LIMIT 1", settings=()))
+    layout = TableLayout(table, rows(describe(table, rows(show_search_path())[0][0])))
+    return not rows(Statement(f"SELECT 1 FROM {layout.sql_name} LIMIT 1"))
