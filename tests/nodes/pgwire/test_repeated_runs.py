@@ -137,23 +137,23 @@ def test_a_row_limit_commits_no_effects_of_the_later_rows(connection):
 def test_a_row_limit_commits_the_effects_that_postgres_has_before_the_first_row(connection, database):
     """asyncpg's `fetchrow` and `fetchval` ask for one row."""
     queries = (
-        "INSERT INTO claims SELECT FROM generate_series(1, 2) RETURNING id",
-        "WITH new AS (INSERT INTO claims SELECT FROM generate_series(1, 2) RETURNING id) SELECT * FROM new",
-        "SELECT * FROM public.claim(abs(2)) AS id WHERE id > 0",
+        "INSERT INTO stakes SELECT FROM generate_series(1, 2) RETURNING id",
+        "WITH new AS (INSERT INTO stakes SELECT FROM generate_series(1, 2) RETURNING id) SELECT * FROM new",
+        "SELECT * FROM public.stake(abs(2)) AS id WHERE id > 0",
         "SELECT pg_advisory_xact_lock(81), set_config('app.tenant', 'a', true) FROM generate_series(1, 2)",
     )
-    body = "BEGIN RETURN QUERY INSERT INTO claims SELECT FROM generate_series(1, n) RETURNING id; END"
+    body = "BEGIN RETURN QUERY INSERT INTO stakes SELECT FROM generate_series(1, n) RETURNING id; END"
     with psycopg.connect(database, autocommit=True) as theirs:
         for session in (theirs, connection):
-            session.execute(f"CREATE TABLE claims (id serial); {function('claim(n int) RETURNS SETOF int', body)}")
+            session.execute(f"CREATE TABLE stakes (id serial); {function('stake(n int) RETURNS SETOF int', body)}")
             with closing(RawConnection(session)) as raw:
                 for sql in queries:
                     assert raw.send(parse(sql), bind(), execute("", 1), SYNC)[-2:] == ["s", "Z b'I'"], sql
-            session.execute("BEGIN; DECLARE c CURSOR FOR SELECT * FROM claim(2); FETCH c; COMMIT")
-            assert session.execute("SELECT count(*) FROM claims").fetchone() == (8,)
+            session.execute("BEGIN; DECLARE c CURSOR FOR SELECT * FROM stake(2); FETCH c; COMMIT")
+            assert session.execute("SELECT count(*) FROM stakes").fetchone() == (8,)
     for script in (
-        "DECLARE c CURSOR FOR SELECT * FROM claim(2)",
-        "DECLARE c CURSOR FOR SELECT * FROM generate_series(1, 2) AS n, claim(n); FETCH c",
+        "DECLARE c CURSOR FOR SELECT * FROM stake(2)",
+        "DECLARE c CURSOR FOR SELECT * FROM generate_series(1, 2) AS n, stake(n); FETCH c",
     ):
         with pytest.raises(psycopg.errors.FeatureNotSupported):
             connection.execute(f"BEGIN; {script}; COMMIT")
