@@ -264,7 +264,8 @@ def _system_rows_writer(
     if replaced[STATE_TABLE]:
         store.run([[audit.CREATE_TABLE]])
     tables = [obj for obj in objects if obj.kind == schema.TABLE]
-    layouts = [TableLayout(table.name, store.cluster.query(DESCRIBE, [table.name], TIMEOUT_S)) for table in tables]
+    described = [store.cluster.query(DESCRIBE, [table.name, "{public}"], TIMEOUT_S) for table in tables]
+    layouts = [TableLayout(table.name, rows) for table, rows in zip(tables, described, strict=True)]
 
     def write(txn: Transaction) -> None:
         for table, layout in zip(tables, layouts, strict=True):
