@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 
 from msgspec.structs import replace
 
@@ -31,11 +31,7 @@ async def log_grants(txn: SchemaTxn, origin: Origin, authors: set[int], deadline
     entries = txn.catalog.own_entries
     if not entries or (roles_entry := catalog.table(ROLES_ENTRY)) is None:
         return
-
-    @cache
-    def databases() -> dict[str, str]:
-        return catalog.database_names(entries)
-
+    databases = cache(partial(catalog.database_names, entries))
     roles = Roles(roles_entry)
     changes = grant_changes(
         entries, catalog.table_of, roles, authors, lambda namespace: databases().get(namespace, namespace)

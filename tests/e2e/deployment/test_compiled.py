@@ -95,6 +95,20 @@ def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> N
     assert found == [], "leave the handler first; nodes/compile.py says why"
 
 
+def test_no_compiled_function_has_a_nested_one_with_a_decorator() -> None:
+    """mypyc leaves the name of such a function unbound in the closures beside it."""
+    functions = ast.FunctionDef | ast.AsyncFunctionDef
+    found = [
+        f"{module}:{inner.lineno}"
+        for module in _modules()
+        for outer in ast.walk(ast.parse(module.read_text()))
+        if isinstance(outer, functions)
+        for inner in ast.walk(outer)
+        if inner is not outer and isinstance(inner, functions) and inner.decorator_list
+    ]
+    assert found == []
+
+
 def test_a_missing_compiler_is_reported_and_nothing_changes(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "manage.py").touch()
