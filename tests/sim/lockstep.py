@@ -28,14 +28,24 @@ from txstore.protocol.requests import Isolation, Request, Statement
 
 HOP = 1  # microseconds, so that no tick falls into a statement
 USER = 7  # has the role app
+OTHER_USERS = {"owner": 17, "leaver": 18, "third": 19}
+ADMIN_USER = 20
 Call = Callable[[Callable[[Any], None]], Any]
 
 
 def roles_sql(old_version: int = 0, is_member: bool = True) -> str:
-    """Returns the statement that sets the roles: app, and a group staff of which it may be a member."""
+    """Returns the statement that sets the roles: app, a group staff of which it may be a member, and the other users.
+
+    All simulated clusters share one PostgreSQL, which knows roles by their version. So all tests need the same ones.
+    """
     staff = roles.Role(roles.FIRST_USER + USER + 1, "staff")
     app = roles.Role(roles.FIRST_USER + USER, "app", (staff.id,) if is_member else (), may_log_in=True)
-    return roles.system_statement(roles.SET_ROLES, (old_version, (*roles.BUILT_IN, app, staff)))
+    others = [
+        roles.Role(roles.FIRST_USER + id, name, may_log_in=True, may_create_databases=True)
+        for name, id in OTHER_USERS.items()
+    ]
+    admin = roles.Role(roles.FIRST_USER + ADMIN_USER, "admin", (roles.ADMIN,), may_log_in=True, is_superuser=True)
+    return roles.system_statement(roles.SET_ROLES, (old_version, (*roles.BUILT_IN, app, staff, *others, admin)))
 
 
 class LockstepCluster(SimCluster):

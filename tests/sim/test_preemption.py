@@ -5,18 +5,12 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from tests.sim.env.timeline import SECOND
-from tests.sim.lockstep import LockstepCluster, lockstep
+from tests.sim.lockstep import ADMIN_USER, OTHER_USERS, LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
-from txstore.protocol import relay, roles
+from txstore.protocol import relay
 
-USERS = {"owner": 7, "leaver": 8, "third": 9}
-ROLES = [
-    roles.Role(roles.FIRST_USER + id, name, may_log_in=True, may_create_databases=True) for name, id in USERS.items()
-]
-ADMIN = roles.Role(roles.FIRST_USER + 1, "admin", (roles.ADMIN,), may_log_in=True, is_superuser=True)
-SET_ROLES = roles.system_statement(roles.SET_ROLES, (0, (*roles.BUILT_IN, ADMIN, *ROLES)))
 SETUP = (
-    SET_ROLES,
+    roles_sql(),
     "CREATE TABLE t (id int PRIMARY KEY)",
     "ALTER TABLE t OWNER TO owner",
     "GRANT ALL ON t TO leaver, third WITH GRANT OPTION",
@@ -25,7 +19,7 @@ MAY_READ = "SELECT has_table_privilege('leaver', 't', 'SELECT')"
 
 
 def connect(cluster: LockstepCluster, name: str, node: int, database: str = "txstore") -> SimSession:
-    id = (USERS | {"admin": 1})[name]
+    id = (OTHER_USERS | {"admin": ADMIN_USER})[name]
     account = replace(ACCOUNT, id=id, name=name, role_name=name, is_superuser=name == "admin")
     return SimServer(cluster, node).connect(account, database, lock_timeout="5s")
 
@@ -59,7 +53,7 @@ def test_drop_owned_aborts_its_role_and_lets_a_writer_of_what_it_revokes_commit(
 
 
 def test_a_forced_drop_ends_no_session_unless_it_may_end_those_of_all_nodes() -> None:
-    with lockstep(SET_ROLES) as cluster:
+    with lockstep(roles_sql()) as cluster:
         owner = connect(cluster, "owner", 1)
         assert owner.run("CREATE DATABASE shop") == ["CREATE DATABASE"]
         cluster.run(SECOND)
