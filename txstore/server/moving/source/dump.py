@@ -39,6 +39,10 @@ _HEADER = re.compile(
 )
 # The dump sets up its session with these. The statements get the same settings from their context.
 _SESSION_SETUP = re.compile(r"SET (?!SESSION AUTHORIZATION)|SELECT pg_catalog\.set_config")
+# The options of a column only guide PostgreSQL's planner, or are its own bookkeeping. A minor release may add one that
+# an older pg_dump writes out and no server accepts, as 15.20 has added pg_attver.
+_NAME = r'(?:"[^"]*"|[^\s"])+'
+_COLUMN_OPTIONS = re.compile(rf"ALTER (FOREIGN )?TABLE ONLY {_NAME} ALTER COLUMN {_NAME} SET \(")
 # pg_dump prints these if another attempt may succeed. The last two mean that the snapshot's session has ended.
 _TRANSIENT = (
     "connection to server", "server closed", "terminating connection", "SSL SYSCALL", "statement timeout",
@@ -109,6 +113,6 @@ def _parse(script: str) -> list[DumpedObject]:
             objects.append(DumpedObject(int(header["id"]), header["kind"], schema, header["name"], needs))
         position = tokens[-1].end
         sql = script[tokens[0].start : position]
-        if not _SESSION_SETUP.match(sql):
+        if not _SESSION_SETUP.match(sql) and not _COLUMN_OPTIONS.match(sql):
             objects[-1].statements.append(sql)
     return objects
