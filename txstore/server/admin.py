@@ -81,5 +81,5 @@ class Operations(ReadOnlyAdmin):
         return ", ".join(filter(None, (row.via, row.address, node_name(row.host) if row.host else "")))
 
     @display(description="outcome", ordering="outcome", label=OUTCOMES)
-    def outcome_label(self, row: Operation) -> str:
-        return row.outcome
+    def outcome_label(self, row: Operation) -> tuple[str, str]:
+        return row.outcome, row.get_outcome_display()

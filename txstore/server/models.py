@@ -21,6 +21,7 @@ CONNECT = "txstore.connect"
 CREATE_DATABASE = "txstore.create_database"
 ADMIN_USER = "admin"  # the first superuser, whose password and token the data directory has
 ASKED = "asked"  # the outcome of an operation until its result is known
+OUTCOME_WORDS = {ASKED: "asked", "happened": "happened", "did_not_happen": "did not happen", "unknown": "unknown"}
 
 
 class Store(models.Model):
@@ -65,7 +66,9 @@ class Operation(LoggedRow):
     via = models.CharField(max_length=8, choices=[(via.value, via.value) for via in Via])
     address = models.CharField(max_length=64, blank=True, default="", help_text="of the caller, in the network")
     what = models.CharField(max_length=200)
-    outcome = models.CharField(max_length=16, default=ASKED, help_text="asked: nothing was heard of it since")
+    outcome = models.CharField(
+        max_length=16, choices=OUTCOME_WORDS, default=ASKED, help_text="asked: nothing was heard of it since"
+    )
     message = models.TextField(blank=True, db_column="words")
 
     class Meta:
@@ -74,7 +77,7 @@ class Operation(LoggedRow):
         ordering = ["-at", "-id"]
 
     def __str__(self) -> str:
-        return f"{self.what} by {self.by}: {self.outcome}"
+        return f"{self.what} by {self.by}: {self.get_outcome_display()}"
 
     def is_newer_than(self, version: dict[str, Any], group: Sequence[str]) -> bool:
         return bool(version["outcome"] == ASKED != self.outcome)

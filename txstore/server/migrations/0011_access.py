@@ -3,6 +3,7 @@
 from django.db import migrations, models
 
 VIAS = ("command", "REST", "admin", "SQL", "client")
+OUTCOMES = ("asked", "happened", "did_not_happen", "unknown")
 
 
 class Migration(migrations.Migration):
@@ -19,6 +20,16 @@ class Migration(migrations.Migration):
             "operation",
             "by",
             models.CharField(help_text="a user, a credential, or the system user of a command", max_length=150),
+        ),
+        migrations.AlterField(
+            "operation",
+            "outcome",
+            models.CharField(
+                choices=[(outcome, outcome.replace("_", " ")) for outcome in OUTCOMES],
+                default="asked",
+                help_text="asked: nothing was heard of it since",
+                max_length=16,
+            ),
         ),
         migrations.AlterField("operation", "message", models.TextField(blank=True, db_column="words")),
         migrations.AlterModelOptions(
