@@ -271,6 +271,13 @@ def test_all_databases_are_restored_or_one_that_was_dropped(
     assert "the database gone: dropped" in listing
     assert "s.t in gone: 1 written" in listing
     assert "@" not in listing
+    eventually(lambda: not any("gone" in obj.name for obj in source.definitions()), "the clean-up")
+    until = f"--time={run(sold, 'CREATE TABLE later (id int)', 'DROP TABLE later').commit_ts}"
+    log.extend()
+    for options in ([], ["--table", "s.t"]):
+        drops = [line for line in command(source, "--list", until, *options).splitlines() if "gone: dropped" in line]
+        assert [line.split("  ")[2] for line in drops] == ["the database gone: dropped"]
+        assert drops[0].split("  ")[1] in (drop.id, str(drop.commit_ts))
     drop_everything(source)
     restore_from(source, archive, Target(drop.commit_ts))
     assert (source.databases("gone"), source.databases("sold")[0].settings) == (

@@ -137,12 +137,18 @@ def largest_commits(inventory: Inventory, span: Span, table: str, limit: int) ->
     They are those to users' tables, or to one `table`.
     """
     commits: list[Commit] = []
+    drops = dict[str, Commit]()
     for segment in inventory.timeline.read_all(inventory.log_between(*span), Segment):
-        new = [commit for commit in _commits(segment, table) if span.after < commit.ts <= span.until]
+        drops = {namespace: _with_id(drop, segment) for namespace, drop in (_database_drops(segment) | drops).items()}
+        new = [commit for commit in _commits(segment, table, drops) if span.after < commit.ts <= span.until]
         largest = heapq.nlargest(limit, {commit.ts: commit for commit in [*new, *commits]}.values())
-        # A commit's id may be recorded only in a later segment.
-        commits = [commit._replace(id=segment.transactions.get(commit.ts, commit.id)) for commit in largest]
+        commits = [_with_id(commit, segment) for commit in largest]
     return sorted(commits, key=lambda commit: commit.ts)
+
+
+def _with_id(commit: Commit, segment: Segment) -> Commit:
+    """Adds the commit's id if the segment has it. It may be recorded only in a later segment than the commit."""
+    return commit._replace(id=segment.transactions.get(commit.ts, commit.id))
 
 
 def namesakes(inventory: Inventory, span: Span, table: str) -> list[str]:
@@ -160,16 +166,40 @@ def _table_names(segment: Segment) -> set[str]:
     return defined.union(*segment.counts.values())
 
 
-def _commits(segment: Segment, table: str) -> Iterator[Commit]:
-    """Yields the segment's commits to users' tables, or to one `table`, without their ids."""
+def _database_name(segment: Segment, namespace: str) -> str:
+    return segment.databases.get(namespace) or first_name(namespace)
 
-    # A restore's databases are hidden. A staged marker takes the place of one that is dropped.
-    hidden = {namespace for namespace, name in segment.databases.items() if restore_of(name)}
-    hidden |= {
+
+def _hidden_namespaces(segment: Segment) -> set[str]:
+    """Returns those of a restore's databases. A staged marker takes the place of one that is dropped."""
+    return {namespace for namespace, name in segment.databases.items() if restore_of(name)} | {
         version.object.namespace
         for version in segment.definitions
         if version.is_staged and is_hidden_database(version.object)
     }
+
+
+def _database_drops(segment: Segment) -> dict[str, Commit]:
+    """Returns the commit of each DROP DATABASE, by namespace. Its `ts` is 0 if the segment has only its clean-up.
+
+    That statement leaves a staged marker without a script. A clean-up then drops the tables and the marker.
+    """
+    drops = dict[str, Commit]()
+    hidden = _hidden_namespaces(segment)
+    for version in sorted(segment.definitions, key=lambda version: version.ts):
+        obj = version.object
+        if obj.kind == schema.DATABASE and version.is_staged and not obj.script and obj.namespace not in hidden:
+            changes = one_line(f"the database {_database_name(segment, obj.namespace)}: dropped")
+            drops.setdefault(obj.namespace, Commit(1, 1, 0 if version.is_dropped else version.ts, changes))
+    return drops
+
+
+def _commits(segment: Segment, table: str, database_drops: dict[str, Commit]) -> Iterator[Commit]:
+    """Yields the segment's commits to users' tables, or to one `table`.
+
+    In place of a clean-up, it yields the DROP DATABASE that has caused it, which may be in an earlier segment.
+    """
+    hidden = _hidden_namespaces(segment)
 
     def is_shown(name: str) -> bool:
         return namespace_of(name) not in hidden and (local_name(name) == table or schema.is_users_name(name))
@@ -177,23 +207,22 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     def is_wanted(name: str) -> bool:
         return not table or local_name(name) == table
 
-    def database(namespace: str) -> str:
-        return segment.databases.get(namespace) or first_name(namespace)
-
     def readable(name: str) -> str:
         namespace = namespace_of(name)
-        return f"{local_name(name)} in {database(namespace)}" if namespace else name
+        return f"{local_name(name)} in {_database_name(segment, namespace)}" if namespace else name
 
     # For each commit timestamp and name, this has the values of `is_dropped` among the definitions: {True} after a
     # DROP, {False} after a CREATE, and both after a TRUNCATE, which replaces the table.
     defined: dict[int, dict[str, set[bool]]] = {}
     for version in segment.definitions:
-        # DROP DATABASE does not show as a dropped definition, but as one that `is_staged` and has no script.
-        is_marker = version.object.kind == "database" and version.is_staged and not version.is_dropped
-        if is_marker and not version.object.script and version.object.namespace not in hidden:
-            defined.setdefault(version.ts, {})[f"the database {database(version.object.namespace)}"] = {True}
-        if version.object.kind == schema.TABLE and is_shown(version.object.name):
-            defined.setdefault(version.ts, {}).setdefault(version.object.name, set()).add(version.is_dropped)
+        obj = version.object
+        is_table = obj.kind == schema.TABLE and is_shown(obj.name)
+        drop = database_drops.get(obj.namespace or namespace_of(obj.name))
+        if drop and version.ts >= drop.ts:
+            if drop.ts and (not table or (is_table and is_wanted(obj.name))):
+                yield drop
+        elif is_table:
+            defined.setdefault(version.ts, {}).setdefault(obj.name, set()).add(version.is_dropped)
     for ts in defined.keys() | segment.counts.keys():
         tables = defined.get(ts, {})
         counts = {name: row_counts for name, row_counts in segment.counts.get(ts, {}).items() if is_shown(name)}
