@@ -26,23 +26,30 @@ _INVALID_OPTIONS = {
 _BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
 # This returns a `CopyColumn` for each column of the relation $1. The bits of `tgtype` are 1 for FOR EACH ROW, 2 for
 # BEFORE, 4 for INSERT and 64 for INSTEAD OF. So the first subquery on pg_trigger finds the enabled INSERT triggers,
-# except those that fire before each row.
-COLUMNS = """SELECT attname::text, pg_catalog.quote_ident(attname),
-    coalesce(format_type(pg_basetype(e.oid), -1) || '[]', format_type(pg_basetype(atttypid), -1)),
-    pg_basetype(atttypid)::bigint,
-    CASE WHEN e.typcategory = 'A' OR pg_basetype(coalesce(e.oid, atttypid)) = 'interval'::regtype
-        AND format_type(atttypid, atttypmod) NOT IN ('interval', 'interval[]')
-        THEN format_type(atttypid, atttypmod) ELSE '' END, attgenerated::text,
-    (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
-    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
-        AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
-    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68),
-    CASE WHEN attidentity <> ''
-        THEN format('pg_catalog.nextval(%L)', pg_get_serial_sequence($1::text, attname))
-        ELSE coalesce((SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE (adrelid, adnum) = (attrelid, attnum)),
-            (SELECT pg_get_expr(typdefaultbin, 0) FROM pg_type WHERE oid = atttypid), 'NULL') END
-FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
-WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+# except those that fire before each row. It runs on the client's search path, so it gives each name its schema.
+_IS = "OPERATOR(pg_catalog.=)"
+_BITS = "OPERATOR(pg_catalog.&)"
+COLUMNS = f"""SELECT attname::pg_catalog.text, pg_catalog.quote_ident(attname),
+    coalesce(pg_catalog.format_type(pg_catalog.pg_basetype(e.oid), -1) OPERATOR(pg_catalog.||) '[]',
+        pg_catalog.format_type(pg_catalog.pg_basetype(atttypid), -1)),
+    pg_catalog.pg_basetype(atttypid)::bigint,
+    CASE WHEN e.typcategory {_IS} 'A'
+        OR pg_catalog.pg_basetype(coalesce(e.oid, atttypid)) {_IS} 'pg_catalog.interval'::pg_catalog.regtype
+        AND NOT pg_catalog.format_type(atttypid, atttypmod) {_IS} ANY ('{{interval,interval[]}}')
+        THEN pg_catalog.format_type(atttypid, atttypmod) ELSE '' END, attgenerated::pg_catalog.text,
+    (SELECT relkind::pg_catalog.text FROM pg_catalog.pg_class WHERE oid {_IS} attrelid),
+    EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid {_IS} attrelid
+        AND (tgtype {_BITS} 7) {_IS} ANY ('{{4,5,6}}') AND tgenabled {_IS} ANY ('{{O,A}}') AND NOT tgisinternal),
+    EXISTS (SELECT FROM pg_catalog.pg_trigger WHERE tgrelid {_IS} attrelid AND (tgtype {_BITS} 68) {_IS} 68),
+    CASE WHEN attidentity {_IS} '' THEN coalesce(
+            (SELECT pg_catalog.pg_get_expr(adbin, adrelid) FROM pg_catalog.pg_attrdef
+                WHERE adrelid {_IS} attrelid AND adnum {_IS} attnum),
+            (SELECT pg_catalog.pg_get_expr(typdefaultbin, 0) FROM pg_catalog.pg_type WHERE oid {_IS} atttypid), 'NULL')
+        ELSE pg_catalog.format(
+            'pg_catalog.nextval(%L)', pg_catalog.pg_get_serial_sequence($1::pg_catalog.text, attname)) END
+FROM pg_catalog.pg_attribute LEFT JOIN pg_catalog.pg_type AS e ON e.typarray {_IS} pg_catalog.pg_basetype(atttypid)
+WHERE attrelid {_IS} $1::pg_catalog.text::pg_catalog.regclass AND attnum OPERATOR(pg_catalog.>) 0 AND NOT attisdropped
+ORDER BY attnum"""
 
 
 class CopyColumn(NamedTuple):
@@ -181,8 +188,10 @@ def insert_head(table: str, targets: list[CopyColumn]) -> str:
     return f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE"
 
 
-def converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "", has_defaults: bool = False) -> str:
-    """Returns a query that casts the texts of a batch to the types of the `targets`. For two columns, that is:
+def converted(
+    targets: list[CopyColumn], batch: str = "$1::pg_catalog.text", source: str = "", has_defaults: bool = False
+) -> str:
+    """Returns a query that casts the texts of a batch to the types of the `targets`. Without the schemas, that is:
 
         SELECT (r ->> 0)::integer, (r ->> 1)::text FROM jsonb_array_elements($1::text::jsonb) AS r
 
@@ -190,16 +199,19 @@ def converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = 
     of the parameter. If the batch `has_defaults`, a `false` in place of a text stands for the column's default.
     """
     values = [(_value_or_default if has_defaults else _value)(index, target) for index, target in enumerate(targets)]
-    return f"SELECT {', '.join(values)} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
+    return f"SELECT {', '.join(values)} FROM {source}pg_catalog.jsonb_array_elements({batch}::pg_catalog.jsonb) AS r"
 
 
 def _value_or_default(index: int, target: CopyColumn) -> str:
     default = f"({target.default})::{target.declared_type or target.type}"
-    return f"CASE WHEN r -> {index} = 'false' THEN {default} ELSE {_value(index, target)} END"
+    return (
+        f"CASE WHEN (r OPERATOR(pg_catalog.->) {index}) {_IS} 'false' THEN {default} ELSE {_value(index, target)} END"
+    )
 
 
 def _value(index: int, target: CopyColumn) -> str:
     """Returns the expression that converts the text at `index` of the row `r`."""
     if not target.declared_type:
-        return f"(r ->> {index})::{target.type}"
-    return f"(SELECT v FROM jsonb_to_record(jsonb_build_object('v', r -> {index})) AS (v {target.declared_type}))"
+        return f"(r OPERATOR(pg_catalog.->>) {index})::{target.type}"
+    record = f"pg_catalog.jsonb_build_object('v', r OPERATOR(pg_catalog.->) {index})"
+    return f"(SELECT v FROM pg_catalog.jsonb_to_record({record}) AS (v {target.declared_type}))"
