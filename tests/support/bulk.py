@@ -15,7 +15,6 @@ from txstore.client.bulk import formats
 from txstore.client.bulk.batches import DEFAULT, batches
 from txstore.client.bulk.layout import TableLayout
 from txstore.client.bulk.options import LoadOptions
-from txstore.client.bulk.spellings import Respeller
 
 
 def layout_of(**types: str) -> TableLayout:
@@ -34,7 +33,7 @@ def copy_format() -> CsvFormat:
 
 def read_rows(format: str, data: bytes, layout: TableLayout, **options: Any) -> list[tuple[int, Any]]:
     """Returns the line of each row, and the values that COPY reads for it."""
-    records = formats.reader(format, io.BytesIO(data), Respeller(layout, LoadOptions(**options)))
+    records = formats.reader(format, io.BytesIO(data), layout, LoadOptions(**options))
     copy = CsvFormat(CopyOptions(UTF8, CopyFormatName.CSV, default=DEFAULT))
     return [
         (row.line, *copy.read(bytearray(row.text + b"\n"), is_last=True))

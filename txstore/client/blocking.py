@@ -15,6 +15,7 @@ from typing import Any, Concatenate, TypeVar
 
 from txstore.client.arguments import AsOf
 from txstore.client.base import BaseCluster
+from txstore.client.bulk.layout import TableLayout
 from txstore.client.environment import ClientEnvironment
 from txstore.client.feeds import FeedReader
 from txstore.client.statements import Params
@@ -422,6 +423,11 @@ class Cluster:
     split_shard = _blocking(BaseCluster.split_shard)
     move_replica = _blocking(BaseCluster.move_replica)
     configure_balancer = _blocking(BaseCluster.configure_balancer)
+
+
+def table_layout(cluster: Cluster, table: str, timeout: float | None, as_of: AsOf = "") -> TableLayout:
+    """Returns the layout with which `load` and `unload` would work. Raises NotFound."""
+    return run(cluster._base._layout(table, timeout, as_of))
 
 
 def read_feed(client: Callable[[], Cluster], table: str, position: AsOf, **options: Any) -> Iterator[Changes]:

@@ -3,7 +3,7 @@ them.
 
 `page` and `stream` read a long result in parts, `unload` writes a table to a file, and `load` inserts the rows of one.
 A load commits each batch as one request with a COPY (nodes/gateway/copy_requests.py). If the store refuses a batch, the
-load finds the line at fault.
+load finds the line at fault. It reads a file to its end before it sends the first batch.
 
 *Invariant*: batches commit in the order of the file, each under an idempotency key that follows from the load's key and
 the number of rows before it. So the committed rows are always the file's first ones, and a load that is resumed with
@@ -17,6 +17,8 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from os import PathLike
 from pathlib import Path
+from shutil import copyfileobj
+from tempfile import TemporaryFile
 from typing import IO, Any, NamedTuple, cast
 from uuid import UUID, uuid4, uuid5
 
@@ -27,16 +29,17 @@ from txstore.client.arguments import AsOf
 from txstore.client.bulk import formats
 from txstore.client.bulk.batches import BATCH_ROWS, LoadBatch, PendingBatches, batches
 from txstore.client.bulk.layout import (
+    DESCRIBE,
     MAX_SHEET_ROWS,
+    SEARCH_PATH,
     FileFormat,
     TableLayout,
-    describe,
-    show_search_path,
     too_many_for_sheet,
 )
 from txstore.client.bulk.options import DEFAULT_OPTIONS, LoadOptions
 from txstore.client.bulk.records import Record, from_dict
-from txstore.client.bulk.spellings import Respeller
+from txstore.client.bulk.spellings import respelled
+from txstore.client.bulk.spool import Spool
 from txstore.client.pool import UserChannel
 from txstore.client.statements import Params, Rows, statement
 from txstore.client.transaction import AsyncTransaction
@@ -212,6 +215,7 @@ class BulkMixin(ABC):
         idempotency_key: str | UUID = "",
         on_repeat: Progress | None = None,
         options: LoadOptions = DEFAULT_OPTIONS,
+        on_read: Progress | None = None,
     ) -> int:
         """Inserts rows into an existing `table`, in batches that commit one after the other. Returns the number of
         rows.
@@ -226,25 +230,34 @@ class BulkMixin(ABC):
         - `on_repeat` is called with the number of rows of each batch that was committed under this key before. These
           rows count in the result too.
         - `options` settle what a file leaves open, such as its encoding, or the order of day and month.
+        - `on_read` is called with the number of a file's rows, once it is read and before any batch is sent.
 
-        An error, such as `BadRequest` for a malformed line or `ConstraintViolation`, leaves the earlier batches
-        committed. Its `info.detail` has the `line` at fault if there is one. To continue, pass its `committed_rows` as
-        `skip`, and its `key` as `idempotency_key`.
+        A file that is ambiguous or malformed stores nothing. Other errors, such as `ConstraintViolation`, leave the
+        earlier batches committed. An error's `info.detail` has the `line` at fault if there is one. To continue, pass
+        its `committed_rows` as `skip`, and its `key` as `idempotency_key`.
         """
         if skip < 0 or batch_rows < 0:
             raise BadRequest("`skip` and `batch_rows` must not be negative; nothing was asked")
         options.check()
         key = UUID(arguments.key(idempotency_key or uuid4()))
         committed = skip
-        with _open_source(source, format) as opened:
+        with _open_source(source, format) as opened, closing(Spool()) as spool:
             try:
-                layout, _ = await self._layout(table, timeout)
+                layout = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
                 if isinstance(opened, LoadBatch):
                     pending = PendingBatches(iter([opened]))
                     batch_rows = 0
-                else:
-                    records = await self._records(opened, Respeller(layout, options))
+                elif isinstance(opened, _OpenFile):
+                    records = formats.reader(opened.format, opened.file, layout, options)
+                    for read in batches(layout, records, skip, batch_rows, options.date_order):
+                        spool.add(read)
+                        await self._channel.env.sleep(0)  # an event loop can do other work
+                    if on_read is not None:
+                        on_read(skip + spool.row_count)
+                    pending = PendingBatches(iter(spool))
+                else:  # dicts may come without end
+                    records = respelled(opened, layout, options)
                     pending = PendingBatches(batches(layout, records, skip, batch_rows, options.date_order))
                 while batch := pending.take():
                     try:
@@ -289,7 +302,8 @@ class BulkMixin(ABC):
         unknown format, and `SnapshotTooOld` if the snapshot's history is gone.
         """
         format = formats.format_of(format, _name_of(target))
-        layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
+        layout = await self._layout(table, timeout, as_of or arguments.NOW)
+        ts = layout.ts
         if format == FileFormat.XLSX and not shard:  # the writer would find this out only after a million rows
             counting = Statement(f"SELECT count(*) FROM {layout.sql_name}")
             reply = await self.submit(self._request([counting], timeout, as_of=ts))
@@ -313,25 +327,19 @@ class BulkMixin(ABC):
                 if is_written and not cursor:
                     return UnloadResult(count, ts)
 
-    async def _records(self, opened: _OpenFile | Iterator[Record], respeller: Respeller) -> Iterator[Record]:
-        """Returns the records to load. Raises BadRequest if a file is ambiguous anywhere."""
-        if not isinstance(opened, _OpenFile):
-            return respeller.respelled(opened)
-        for _ in formats.read_ahead(opened.format, opened.file, respeller):
-            await self._channel.env.sleep(0)
-        return formats.reader(opened.format, opened.file, respeller)
-
-    async def _layout(self, table: str, timeout: float | None, as_of: AsOf = "") -> tuple[TableLayout, int]:
-        """Returns the table's layout at `as_of`, and the timestamp that `as_of` stands for."""
+    async def _layout(self, table: str, timeout: float | None, as_of: AsOf = "") -> TableLayout:
+        """Returns the layout at `as_of` of the table that the database's search path finds. Raises NotFound."""
 
         async def read(statement: Statement, as_of: AsOf = "") -> Reply:
             request = self._request([statement], timeout, as_of=as_of)
             request.read_only = True  # so it is sent again after a lost answer
             return await self.submit(request)
 
-        reply = await read(show_search_path())
-        reply = await read(describe(table, reply.results[0].rows[0][0]), as_of)
-        return TableLayout(table, reply.results[0].rows), reply.ts
+        reply = await read(Statement(SEARCH_PATH, settings=()))
+        path = reply.results[0].rows[0][0]
+        # With `settings`, it shows the database's order of dates.
+        reply = await read(Statement(DESCRIBE, [table, path], settings=(("search_path", "public"),)), as_of)
+        return TableLayout(table, reply.results[0].rows, reply.ts)
 
     async def _commit(self, batch: LoadBatch, key: UUID, load_ts: int, timeout: float | None) -> Reply:
         """Commits one batch. If the store refuses a row, the error names its line."""
@@ -380,8 +388,14 @@ def _open_source(source: Source, format: str) -> Iterator[_OpenFile | Iterator[R
             yield source
         elif isinstance(source, str | PathLike) or hasattr(source, "read"):
             format = formats.format_of(format, _name_of(source))
-            file = files.enter_context(open(source, "rb")) if isinstance(source, str | PathLike) else source
-            yield _OpenFile(format, cast(IO[bytes], file))
+            file = cast(IO[bytes], source)
+            if isinstance(source, str | PathLike):
+                file = files.enter_context(open(source, "rb"))
+            if format in (FileFormat.PARQUET, FileFormat.XLSX) and not file.seekable():  # their index is at the end
+                pipe = file
+                file = files.enter_context(TemporaryFile())
+                copyfileobj(pipe, file)
+            yield _OpenFile(format, file)
         else:
             yield (from_dict(line, row) for line, row in enumerate(source, 1))
 

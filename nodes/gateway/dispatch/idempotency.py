@@ -3,7 +3,7 @@
 
 A client chooses the key, and at most one request commits under it. The commit group stores the key together with the
 decision, the results and a *digest* of the request. The digest tells a repeat from another request that reuses the key.
-It covers `read_only` and the user's statements, with their parameters, expected row counts, time settings, databases
+It covers `read_only` and the user's statements, with their parameters, expected row counts, settings, databases
 and search paths. It does not cover the timeout.
 """
 
@@ -111,7 +111,8 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
         for statement in request.statements
         if statement.context.search_path != ("public",)
     ]
-    content = (statements, request.read_only, *times, *databases, *paths)
+    settings = [statement.settings for statement in request.statements if statement.settings]
+    content = (statements, request.read_only, *times, *databases, *paths, *settings)
     return IdempotencyKey(request.key.lower(), key, content, any(statement.is_copy for statement in request.statements))
 
 

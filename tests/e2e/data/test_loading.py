@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import itertools
 import json
 import os
 import re
@@ -13,6 +14,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -20,8 +22,9 @@ from uuid import uuid4
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from django.core.management import CommandError, call_command
 
-from tests.support.bulk import PEOPLE_TYPES, SPELLINGS
+from tests.support.bulk import PEOPLE_TYPES, SPELLINGS, workbook
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.logs import log_errors
@@ -32,9 +35,11 @@ from tests.support.web import WebServer
 from txstore.client import Cluster, aio
 from txstore.client.bulk.layout import FORMATS, MEDIA_TYPES
 from txstore.client.bulk.options import LoadOptions
+from txstore.client.loading import BulkMixin
 from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import Request, Statement, StatementContext
+from txstore.protocol.requests import Reply, Request, Statement, StatementContext
+from txstore.server.config.data_dir import DataDir
 
 VALUES = {
     "SMALLINT": ["-32768"],
@@ -209,14 +214,63 @@ def test_the_same_file_in_many_spellings_loads_equal_rows(client: Cluster) -> No
 
 
 @pytest.mark.parametrize(
-    ("last_line", "option"), [(b"03.04.2026,1,", "--date-order"), (b',"1,5",', "--decimal"), (b",1,\xeb", "--encoding")]
+    ("last_line", "cause"),
+    [
+        (b"03.04.2026,1,", "--date-order"),
+        (b',"1,5",', "--decimal"),
+        (b",1,\xeb", "--encoding"),
+        (b",1\n03.04.2026,1,", "the row has 2 fields"),
+        (b",1,\0", "NUL"),
+        (b",1\r,x", "the row has 2 fields"),
+    ],
 )
-def test_a_file_that_is_ambiguous_at_its_end_stores_nothing(client: Cluster, last_line: bytes, option: str) -> None:
+def test_a_file_that_is_ambiguous_or_malformed_at_its_end_stores_nothing(
+    client: Cluster, last_line: bytes, cause: str
+) -> None:
     name = table(client, "(due DATE, amount NUMERIC, note TEXT)")
     data = b"due,amount,note\n" + b"2026-01-02,1,x\n" * 2_000 + last_line
-    with pytest.raises(BadRequest, match=f"^line 2002: .*{option}.*; no row is committed$"):
+    with pytest.raises(BadRequest, match=f"^line 2002: .*{cause}.*; no row is committed$"):
         client.load(name, io.BytesIO(data), "csv", batch_rows=10)
     assert texts(client, name) == []
+
+
+@pytest.mark.parametrize("format", ["csv", "parquet", "xlsx"])
+def test_a_pipe_is_read_to_its_end_before_a_row_is_stored(
+    client: Cluster, format: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("txstore.client.bulk.spool.MEMORY_BYTES", 100)
+    name = table(client, "(due DATE)")
+    dates = ["2026-01-02"] * 20 + ["03.04.2026"]
+    files = {
+        "csv": "\n".join(["due", *dates]).encode(),
+        "parquet": parquet(due=dates),
+        "xlsx": workbook(One=[[text] for text in ("due", *dates)]),
+    }
+
+    def load(**options: Any) -> int:
+        reading, writing = os.pipe()
+        with open(writing, "wb") as pipe:
+            pipe.write(files[format])
+        with open(reading, "rb") as pipe:
+            return client.load(name, pipe, format, batch_rows=10, options=LoadOptions(**options))
+
+    with pytest.raises(BadRequest, match=r"--date-order.*; no row is committed$"):
+        load()
+    assert load(date_order="dmy") == 21
+    assert texts(client, name) == ["(2026-01-02)"] * 20 + ["(2026-04-03)"]
+
+
+def test_only_the_dates_within_a_composite_value_need_an_order(client: Cluster) -> None:
+    client.execute("CREATE TYPE release AS (version TEXT, day DATE)")
+    name = table(client, "(last release, earlier release[])")
+    release = {"version": '1.2.34, "5.6.78"', "day": "2026-01-02"}
+    client.load(name, [{"last": release, "earlier": [release, None]}])
+    client.load(name, unloaded(client, name, "csv"), "csv")
+    assert client.query(f"SELECT (last).version, (earlier[1]).day::text FROM {name}")[:] == [[*release.values()]] * 2
+    short = {**release, "day": "03.04.2026"}
+    for row in ({"last": short}, {"earlier": [release, short]}, {"earlier": '{"(\\"a,b\\",03.04.2026)"}'}):
+        with pytest.raises(BadRequest, match=r"'03\.04\.2026' .*--date-order"):
+            client.load(name, [row])
 
 
 @pytest.mark.parametrize("batch_rows", [0, 2])
@@ -252,6 +306,21 @@ def test_the_search_path_finds_the_table_but_replaces_no_function_of_an_unload(c
     assert unloaded(own, "t", "jsonl").read() == b'{"id":7}\n'
     assert unloaded(own, "public.t", "csv").read() == b"id\n3\n"
     client.execute("DROP DATABASE overloaded")
+
+
+def test_the_search_path_replaces_nothing_that_a_copy_calls(client: Cluster) -> None:
+    client.execute("CREATE DATABASE shadowed")
+    own = client.in_database("shadowed")
+    own.execute("CREATE SCHEMA sales")
+    own.execute("CREATE TABLE sales.t (id INT GENERATED ALWAYS AS IDENTITY, n INT DEFAULT 5, took INTERVAL HOUR)")
+    for signature in ("format_type(regtype, int)", "pg_get_serial_sequence(text, name)"):
+        own.execute(f"CREATE FUNCTION sales.{signature} RETURNS text LANGUAGE sql RETURN 'wrong'")
+    own.execute("CREATE FUNCTION sales.jsonb_array_elements(jsonb) RETURNS jsonb LANGUAGE sql RETURN '[0]'::jsonb")
+    own.execute("CREATE FUNCTION sales.jsonb_build_object(text, jsonb) RETURNS jsonb LANGUAGE sql RETURN '{}'::jsonb")
+    client.execute("ALTER DATABASE shadowed SET search_path = sales, pg_catalog")
+    own.load("t", [{"id": 7, "took": "2"}, {"n": 1}])
+    assert texts(own, "sales.t") == ["(1,1,)", "(7,5,02:00:00)"]
+    client.execute("DROP DATABASE shadowed")
 
 
 def test_a_load_and_rest_use_the_settings_of_their_database(client: Cluster, api: ApiClient) -> None:
@@ -326,9 +395,6 @@ def staff(client: Cluster) -> str:
         ("55,m55,1,999", "23503"),
         ("55,m55,old,", "22P02"),
         ("55,longer than 9,1,", "22001"),
-        ("55,\0,1,", "22P05"),
-        ("55,m55,1", "22P04"),
-        ("55,m\r55,1,", "22P04"),
     ],
 )
 def test_an_error_names_its_line_and_the_load_can_continue(
@@ -360,6 +426,14 @@ def test_a_load_continues_with_batches_of_another_size_but_not_with_other_rows(
     assert client.load(name, rows, batch_rows=batch_rows, idempotency_key=key) == 100
     assert client.load(name, rows, batch_rows=11, idempotency_key=key) == 100
     assert client.query(f"SELECT n FROM {name} ORDER BY n")[:] == [[n] for n in range(100)]
+
+
+def test_a_batch_with_another_date_order_is_no_repeat(client: Cluster) -> None:
+    name = table(client, "(due DATE)")
+    key = uuid4()
+    client.load(name, [{"due": "03/04/2026"}], idempotency_key=key, options=LoadOptions(date_order="dmy"))
+    with pytest.raises(KeyReused):
+        client.load(name, [{"due": "03/04/2026"}], idempotency_key=key, options=LoadOptions(date_order="mdy"))
 
 
 def test_no_value_is_dropped_silently(client: Cluster) -> None:
@@ -481,6 +555,45 @@ def test_a_command_that_a_signal_has_stopped_stores_each_row_once_when_it_runs_a
     assert ("Continuing" in web.manage("load", name, str(file))) != is_emptied
     assert client.query(f"SELECT count(*), count(DISTINCT n) FROM {name}")[0] == [1_000, 1_000]
     assert web.manage("load", name, str(file)).startswith("Loaded 1,000 rows"), "a finished load may be repeated"
+
+
+def test_a_stopped_command_continues_only_with_its_options_and_while_its_key_is_kept(
+    client: Cluster, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings.DATA_DIR = DataDir(tmp_path)
+    monkeypatch.setattr("txstore.server.store.cluster", lambda: client)
+    name = table(client, "(n INT)")
+    (file := tmp_path / "numbers.csv").write_text("n\n0\n1\n2\n3\n4\n")
+    commit = BulkMixin._commit
+
+    def load(*options: str, stop_after: int = 0) -> None:
+        """Runs the command. It is stopped once it has sent this many batches, before it learns the last outcome."""
+        sent = itertools.count(1)
+
+        async def commit_and_stop(*arguments: Any) -> Reply:
+            reply = await commit(*arguments)
+            if next(sent) == stop_after:
+                raise KeyboardInterrupt
+            return reply
+
+        monkeypatch.setattr(BulkMixin, "_commit", commit_and_stop)
+        call_command("load", name, str(file), "--batch-rows=1", "--skip=1", *options, stdout=io.StringIO())
+
+    with pytest.raises(CommandError, match="Stopped"):
+        load(stop_after=2)
+    (checkpoint,) = (tmp_path / "loads").iterdir()
+    first = checkpoint.read_bytes()
+    with pytest.raises(CommandError, match="its --date-order was different"):
+        load("--date-order=dmy")
+    with pytest.raises(CommandError, match="Stopped"):
+        load(stop_after=1)
+    assert checkpoint.read_bytes() == first, "the batch in doubt is as old as before"
+    with monkeypatch.context() as later:
+        later.setattr("txstore.server.management.commands.load.MAX_PAUSE", timedelta(0))
+        with pytest.raises(CommandError, match="may have forgotten"):
+            load(f"--key={json.loads(first)['key']}")
+    load()
+    assert texts(client, name) == ["(1)", "(2)", "(3)", "(4)"]
 
 
 def test_the_command_says_that_a_file_has_no_rows(client: Cluster, web: WebServer, tmp_path: Path) -> None:

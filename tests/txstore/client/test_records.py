@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import sys
 import threading
@@ -15,7 +16,6 @@ from tests.support.bulk import copy_format, layout_of, read_rows
 from txstore.client.bulk import formats, records
 from txstore.client.bulk.layout import TableLayout
 from txstore.client.bulk.options import DEFAULT_OPTIONS
-from txstore.client.bulk.spellings import Respeller
 from txstore.errors import NotSupported, StoreError
 
 LAYOUT = layout_of(a="text", b="text")
@@ -50,6 +50,7 @@ def test_a_quote_within_a_field_is_part_of_it() -> None:
 def test_a_quoted_field_may_be_long_but_not_endless() -> None:
     text = "x" * 200_000
     assert read("csv", f'a,b\n"{text}",\n'.encode()) == [(2, [text, None])]
+    assert csv.field_size_limit() == 128 << 10, "the caller's limit stays"
     with pytest.raises(StoreError, match="field larger than field limit"):
         read("csv", b'a\n"' + (b"x" * 1_000_000 + b"\n") * 35 + b'"')
 
@@ -111,7 +112,7 @@ def test_parquet_is_read_only_by_the_calling_thread() -> None:
     writer = formats.optional("parquet").ParquetWriter(LAYOUT, file := WatchedFile())
     writer.add([["one", "two"]])
     writer.close()
-    found = formats.reader("parquet", file, Respeller(LAYOUT, DEFAULT_OPTIONS))
+    found = formats.reader("parquet", file, LAYOUT, DEFAULT_OPTIONS)
     assert [bytes(record.values[1]) for record in found] == [b'"two"']
     assert threads == {threading.get_ident()}
 

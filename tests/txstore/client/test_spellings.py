@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from datetime import datetime
 from typing import Any
+from zipfile import ZipFile
 
 import openpyxl
 import pyarrow as pa
@@ -166,6 +167,17 @@ def test_a_sheet_has_a_number_or_a_date_only_if_that_is_exact(type: str, text: s
     writer.close()
     assert openpyxl.load_workbook(file).active["A2"].data_type == cell_type
     assert read_rows("xlsx", file.getvalue(), layout_of(a=type)) == [(2, [text])]
+
+
+@pytest.mark.parametrize(
+    ("part", "size", "limit"), [("xl/sharedStrings.xml", 2 << 30, "1,024"), ("xl/worksheets/big.xml", 9 << 30, "8,192")]
+)
+def test_a_workbook_that_unpacks_to_too_much_is_refused_unread(part: str, size: int, limit: str) -> None:
+    with ZipFile(file := io.BytesIO(), "w") as archive:
+        archive.writestr(part, "")
+        archive.getinfo(part).file_size = size
+    with pytest.raises(TooLarge, match=f"the limit is {limit} MiB"):
+        read_rows("xlsx", file.getvalue(), layout_of(a="text"))
 
 
 def test_what_a_sheet_cannot_hold_is_refused() -> None:

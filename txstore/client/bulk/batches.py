@@ -12,9 +12,8 @@ from typing import NamedTuple
 from msgspec import Raw, Struct
 
 from txstore.client.bulk.layout import ColumnLayout, TableLayout, advance_sequence_sql
-from txstore.client.bulk.records import Record, parse_error
-from txstore.client.bulk.values import field_of, quoted
-from txstore.errors import BadRequest
+from txstore.client.bulk.records import Record, parse_error, unfit_value
+from txstore.client.bulk.values import quoted, text_of
 from txstore.protocol.requests import Statement
 
 BATCH_ROWS = 5_000
@@ -66,7 +65,8 @@ class LoadBatch(NamedTuple):
 
 def _padded(row: CopyRow, width: int) -> bytes:
     """Returns the row's line, with defaults for the columns that later rows have added."""
-    return b",".join([row.text] * bool(row.width) + [DEFAULT.encode()] * (width - row.width)) + b"\n"
+    defaults = [DEFAULT.encode()] * (width - row.width)
+    return b",".join([row.text, *defaults] if row.width else defaults) + b"\n"
 
 
 def batches(
@@ -136,16 +136,16 @@ class _RowEncoder:
                     json = "" if value == _NULL else str(value, "utf-8")
                     # CSV spells numbers, Booleans and strings without escapes as JSON does.
                     needs_rewriting = "\\" in json or "[" in json or "{" in json
-                    fields.append(field_of(json, base, parts) if needs_rewriting else json)
+                    fields.append(quoted(text_of(json.encode(), base, parts).decode()) if needs_rewriting else json)
                 elif not value or "," in value or '"' in value or "\n" in value or "\r" in value or value == DEFAULT:
                     fields.append(quoted(value))
                 else:
                     fields.append(value)
             text = ",".join(fields).encode()
         except (ValueError, RecursionError) as error:
-            raise parse_error(record.line, f"no column holds such a value: {error}") from None
+            raise unfit_value(record.line, error) from None
         if 0 in text:
-            raise BadRequest("no column holds the character NUL", sqlstate="22P05", detail={"line": record.line})
+            raise parse_error(record.line, "no column holds the character NUL", "22P05")
         serials = [fields[index] for index in self._serial_indexes] if self._serial_indexes else ()
         return CopyRow(record.line, text, len(fields), serials)
 

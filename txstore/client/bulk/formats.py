@@ -7,19 +7,19 @@ import importlib
 import io
 import re
 from collections.abc import Iterator
-from itertools import accumulate, islice
+from itertools import accumulate
 from pathlib import PurePath
 from types import ModuleType
 from typing import IO, Protocol, cast
 
 import msgspec
 
-from txstore.client.bulk.batches import BATCH_ROWS
 from txstore.client.bulk.grids import from_csv
 from txstore.client.bulk.layout import FORMATS, FileFormat, TableLayout
+from txstore.client.bulk.options import LoadOptions
 from txstore.client.bulk.records import Record, from_json_lines
-from txstore.client.bulk.spellings import Respeller
-from txstore.errors import BadRequest, NotSupported, StoreError
+from txstore.client.bulk.spellings import respelled
+from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import Value
 
 MAX_DEPTH = 900  # the JSON reader of a later load would fail at Python's recursion limit, which is 1,000
@@ -51,36 +51,17 @@ def format_of(format: str, name: object) -> FileFormat:
     return FileFormat(chosen)
 
 
-def reader(format: FileFormat, file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
+def reader(format: FileFormat, file: IO[bytes], layout: TableLayout, options: LoadOptions) -> Iterator[Record]:
     """Returns the records of a file in this format, with values that PostgreSQL reads as they are meant."""
     match format:
         case FileFormat.CSV:
-            return from_csv(file, respeller)
+            return from_csv(file, layout, options)
         case FileFormat.JSON_LINES:
-            return respeller.respelled(from_json_lines(file, respeller.options.encoding))
+            return respelled(from_json_lines(file, options.encoding), layout, options)
         case FileFormat.PARQUET:
-            return cast(Iterator[Record], optional(format).from_parquet(file, respeller))
+            return cast(Iterator[Record], optional(format).from_parquet(file, layout, options))
         case FileFormat.XLSX:
-            return cast(Iterator[Record], optional(format).from_xlsx(file, respeller))
-
-
-def read_ahead(format: FileFormat, file: IO[bytes], respeller: Respeller) -> Iterator[None]:
-    """Reads a whole file before its load, and raises the first error that an option would settle. It yields after every
-    BATCH_ROWS rows, so that an event loop can do other work.
-
-    It leaves any other error to the load, which first commits the rows before it. A pipe cannot be read twice, and the
-    columns of Parquet have types.
-    """
-    if format == FileFormat.PARQUET or not file.seekable():
-        return
-    start = file.tell()
-    try:
-        for _ in islice(reader(format, file, respeller), BATCH_ROWS, None, BATCH_ROWS):
-            yield
-    except StoreError as error:
-        if error.info.detail.get("is_ambiguous"):
-            raise
-    file.seek(start)
+            return cast(Iterator[Record], optional(format).from_xlsx(file, layout, options))
 
 
 def writer(format: FileFormat, layout: TableLayout, file: IO[bytes]) -> Writer:

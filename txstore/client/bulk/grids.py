@@ -6,16 +6,16 @@ The table's columns show which row is the header, and which delimiter a CSV file
 from __future__ import annotations
 
 import csv
+import importlib.util
 from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from itertools import chain, islice
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple
 
-from txstore.client.bulk import records
 from txstore.client.bulk.layout import TableLayout
-from txstore.client.bulk.options import LoadOptions, ambiguity
-from txstore.client.bulk.records import Field, Record, lines_of, parse_error
-from txstore.client.bulk.spellings import Respeller, has_empty_text
+from txstore.client.bulk.options import LoadOptions
+from txstore.client.bulk.records import ENCODING_ADVICE, MAX_LINE_CHARACTERS, Field, Record, lines_of, parse_error
+from txstore.client.bulk.spellings import has_empty_text, respelled
 from txstore.client.bulk.values import quoted
 
 DELIMITERS = ",;\t|"
@@ -27,16 +27,27 @@ GridRow = tuple[int, list[Field]]
 """The number of a row's first line, and its cells."""
 
 
-def from_csv(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
+def _own_csv_module() -> Any:
+    """Returns a new instance of the C module behind `csv`, which takes fields as long as a line.
+
+    Each instance has one limit for all its readers. That of `csv` is far too low, and belongs to the calling program.
+    """
+    spec: Any = importlib.util.find_spec("_csv")
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    module.field_size_limit(MAX_LINE_CHARACTERS)
+    return module
+
+
+_csv = _own_csv_module()
+
+
+def from_csv(file: IO[bytes], layout: TableLayout, options: LoadOptions) -> Iterator[Record]:
     """Yields the records of a CSV file. As in COPY, an empty field is NULL, and `""` is the empty text."""
-    layout = respeller.layout
-    options = respeller.options
-    # The module has one limit for the whole process, which is far below the size of a value.
-    csv.field_size_limit(max(csv.field_size_limit(), records.MAX_LINE_CHARACTERS))
     with closing(lines_of(file, options.encoding)) as lines:
         head = list(islice(lines, HEAD_ROWS))
         headers = {delimiter: find_header(_head_rows(head, delimiter), layout) for delimiter in DELIMITERS}
-        delimiter = max(headers, key=lambda delimiter: headers[delimiter].rank)
+        delimiter = max(headers, key=lambda delimiter: headers[delimiter].rank())
         header = headers[delimiter]
         # Spaces after each delimiter of the header are the file's layout, and so belong to no value.
         is_spaced = len(header.cells) > 1 and all(
@@ -48,7 +59,7 @@ def from_csv(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
             if options.null is None and _quotes_everything(head[header.line - 1], header.cells, delimiter):
                 body = _without_empty_texts(body, layout)
             # Semicolons and tabs are common where 1.234 is more than a thousand.
-            yield from respeller.respelled(body, trusts_point=delimiter == ",")
+            yield from respelled(body, layout, options, trusts_point=delimiter == ",")
 
 
 def _quotes_everything(line: str, cells: list[Field], delimiter: str) -> bool:
@@ -65,16 +76,18 @@ def _without_empty_texts(body: Iterator[Record], layout: TableLayout) -> Iterato
                 column = layout.by_name[name]
                 if value == "" and column.base in TEXT_TYPES and not (column.is_required or column.is_generated):
                     advice = "pass --null '' for NULL, or --null '\\N' for the empty text"
-                    raise ambiguity(record.line, f'the file quotes everything, so "" in {name} is ambiguous: {advice}')
+                    raise parse_error(
+                        record.line, f'the file quotes everything, so "" in {name} is ambiguous: {advice}'
+                    )
         yield record
 
 
 def _head_rows(head: list[str], delimiter: str) -> list[GridRow]:
     """Splits the first lines leniently, because a title need not be valid CSV."""
-    reader = csv.reader((line[:HEAD_CHARACTERS] for line in head), delimiter=delimiter)
+    reader = _csv.reader((line[:HEAD_CHARACTERS] for line in head), delimiter=delimiter)
     rows = list[GridRow]()
     line = 1
-    with suppress(csv.Error):
+    with suppress(_csv.Error):
         for cells in reader:
             rows.append((line, list(cells)))
             line = reader.line_num + 1
@@ -82,45 +95,46 @@ def _head_rows(head: list[str], delimiter: str) -> list[GridRow]:
 
 
 def _csv_rows(lines: Iterable[str], first_line: int, delimiter: str, is_spaced: bool) -> Iterator[GridRow]:
-    reader = csv.reader(lines, delimiter=delimiter, quoting=csv.QUOTE_NOTNULL, skipinitialspace=is_spaced, strict=True)
+    reader = _csv.reader(lines, delimiter=delimiter, quoting=csv.QUOTE_NOTNULL, skipinitialspace=is_spaced, strict=True)
     line = first_line
     try:
-        for cells in cast(Iterator[Any], reader):
+        for cells in reader:
             yield line, cells
             line = first_line + reader.line_num
-    except csv.Error as error:
+    except _csv.Error as error:
         raise parse_error(line, f"a quoted field does not end, or has text after its end: {error}") from None
 
 
 class Header(NamedTuple):
     """The row that is most like a header. It has no `cells` if the file is empty.
 
-    `rank` compares the headers that different delimiters give. `widest_title` is the most cells of a row above it.
+    It `is_exact` if it is the first line, and spells each name as the table does. `known_count` of its cells name a
+    column. `widest_title` is the most cells of a row above it.
     """
 
-    rank: tuple[bool, int, int]
     line: int
     cells: list[Field]
+    is_exact: bool
+    known_count: int
     widest_title: int
 
-    @property
-    def is_exact(self) -> bool:
-        """Returns whether it is the first line, and spells each name as the table does."""
-        return self.rank[0]
+    def rank(self) -> tuple[bool, bool, int, int]:
+        """Returns a key that is greater for a likelier header."""
+        return bool(self.cells), self.is_exact, self.known_count, -self.line
 
 
 def find_header(head: list[GridRow], layout: TableLayout) -> Header:
     """Returns the first of the rows that name the most columns of the table, unless line 1 is an exact header."""
-    best = Header((False, -1, 0), 1, [], 0)
+    candidates = [Header(line=1, cells=[], is_exact=False, known_count=0, widest_title=0)]
     widest = 0
     for line, cells in head:
         is_exact = line == 1 and bool(cells) and all(isinstance(cell, str) and cell in layout.by_name for cell in cells)
-        filled = [cell for cell in cells if not _is_blank(cell)]
-        rank = is_exact, sum(layout.find(_text(cell)) is not None for cell in filled), -line
-        if (filled or is_exact) and rank > best.rank:
-            best = Header(rank, line, cells, widest)
+        filled = [_text(cell) for cell in cells if not _is_blank(cell)]
+        if filled or is_exact:
+            known_count = sum(layout.find(text) is not None for text in filled)
+            candidates.append(Header(line, cells, is_exact, known_count, widest))
         widest = max(widest, len(filled))
-    return best
+    return max(candidates, key=Header.rank)
 
 
 def below_header(
@@ -158,14 +172,14 @@ def below_header(
 
 def _names(header: Header, texts: list[str], layout: TableLayout) -> tuple[str, ...]:
     """Returns the names of the table's columns for the `texts` of the header."""
-    if not header.is_exact and not any(map(layout.find, texts)):
+    if any("\0" in text for text in texts):
+        raise parse_error(header.line, f"the file has NUL characters, which no name has: {ENCODING_ADVICE}", "22021")
+    if not (header.is_exact or header.known_count):
         columns = ", ".join(layout.by_name)
         raise parse_error(
             header.line,
             f"the file needs a header, but none of its first lines names a column of {layout.name} ({columns:.200}) "
-            f"between commas, semicolons, tabs or bars; this one begins with {texts[0]!r:.80}"
-            + "; its NUL characters may need --encoding utf-16-le"
-            * ("\0" in "".join(texts)),
+            f"between commas, semicolons, tabs or bars; this one begins with {texts[0]!r:.80}",
         )
     names = layout.names_for(texts, header.line)
     if header.widest_title >= len(names):

@@ -13,7 +13,8 @@ from typing import NamedTuple
 
 from msgspec import json
 
-from txstore.errors import BadRequest, NotFound, TooLarge
+from txstore.client.bulk.records import parse_error
+from txstore.errors import NotFound, TooLarge
 from txstore.protocol.requests import Statement, Value
 
 
@@ -80,6 +81,8 @@ WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_
         ORDER BY place LIMIT 1) ELSE nspname || '.' || relname = $1::text END
 ORDER BY attnum"""
 
+SEARCH_PATH = "SELECT pg_catalog.current_schemas(false)::pg_catalog.text"  # in the form that DESCRIBE takes
+
 _DATE_ORDERS = {"01 02": "mdy", "02 01": "dmy", "02 03": "ymd"}
 
 JSON_TYPES = ("json", "jsonb")
@@ -114,16 +117,6 @@ class ColumnLayout(NamedTuple):
     is_required: bool
 
 
-def show_search_path() -> Statement:
-    """Returns the statement whose only value is the database's search path, as `describe` takes it."""
-    return Statement("SELECT pg_catalog.current_schemas(false)::pg_catalog.text", settings=())
-
-
-def describe(table: str, search_path: str) -> Statement:
-    """Returns DESCRIBE for a table's name as a user gives it. It shows the date order of the table's database."""
-    return Statement(DESCRIBE, [table, search_path], settings=(("search_path", "public"),))
-
-
 def too_many_for_sheet() -> TooLarge:
     return TooLarge(f"a sheet of .xlsx holds at most {MAX_SHEET_ROWS:,} rows: choose another format, or fewer rows")
 
@@ -135,14 +128,16 @@ def _folded(name: str) -> str:
 class TableLayout:
     """Holds the columns of a table or view, and builds the SQL that loads and unloads it.
 
-    `rows` is the result of DESCRIBE for the table's `name` in the catalog. Raises NotFound if it is empty.
+    `rows` is the result of DESCRIBE for the table's `name` in the catalog, at the timestamp `ts`. Raises NotFound if it
+    is empty.
     """
 
-    def __init__(self, name: str, rows: Iterable[list[Value]]) -> None:
+    def __init__(self, name: str, rows: Iterable[list[Value]], ts: int = 0) -> None:
         described = list(rows)
         if not described:
             raise NotFound(f"there is no table {name[:80]!r}")
         self.name = name
+        self.ts = ts
         self.described = described
         self.sql_name = described[0][0]
         self.columns = [ColumnLayout(*row[1:-2]) for row in described if row[1] is not None]
@@ -168,9 +163,9 @@ class TableLayout:
             if (column := self.find(name)) is None:
                 problem = "several columns like" if _folded(name) in self._by_folded_name else "no column"
                 message = f"the table {self.name} has {problem} {name!r:.80}"
-                raise BadRequest(message, sqlstate="42703", detail={"line": line})
+                raise parse_error(line, message, "42703")
             if column.name in names:
-                raise BadRequest(f"the column {column.name} is named twice", sqlstate="22P04", detail={"line": line})
+                raise parse_error(line, f"the column {column.name} is named twice")
             names[column.name] = None
         return tuple(names)
 

@@ -46,8 +46,3 @@ class LoadOptions(Struct, frozen=True):
 
 
 DEFAULT_OPTIONS = LoadOptions()
-
-
-def ambiguity(line: int, message: str, sqlstate: str = "22P04") -> BadRequest:
-    """Returns the error for something that an option settles. The `message` names that as the command spells it."""
-    return BadRequest(message, sqlstate=sqlstate, detail={"line": line, "is_ambiguous": True})

@@ -10,10 +10,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from msgspec import Raw
+from msgspec.structs import replace
 
 from txstore.client.bulk.layout import ColumnLayout, TableLayout
+from txstore.client.bulk.options import LoadOptions
 from txstore.client.bulk.records import Record, from_dict, parse_error
-from txstore.client.bulk.spellings import Respeller
+from txstore.client.bulk.spellings import respelled
 from txstore.protocol.requests import Value
 
 BATCH_ROWS = 1_000
@@ -34,9 +36,10 @@ _TYPES = {
 }
 
 
-def from_parquet(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
+def from_parquet(file: IO[bytes], layout: TableLayout, options: LoadOptions) -> Iterator[Record]:
     """Yields the file's records, whose `line` is the number of the row. Raises BadRequest if the file is malformed."""
-    return respeller.respelled(_records(file, respeller.layout), json_strings="parse")  # as an unload writes them
+    options = replace(options, json_strings=options.json_strings or "parse")  # as an unload writes them
+    return respelled(_records(file, layout), layout, options)
 
 
 def _records(file: IO[bytes], layout: TableLayout) -> Iterator[Record]:

@@ -14,17 +14,18 @@ from typing import IO, Any
 
 import msgspec
 
-from txstore.client.bulk.options import ambiguity
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol.json_numbers import JsonFloat, encode_json
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 MAX_LINE_CHARACTERS = MAX_MESSAGE_BYTES
+ENCODING_ADVICE = "name its encoding with --encoding, such as cp1252 or utf-16"
 
 Field = str | msgspec.Raw | None
 """A value of a file: a text, a value in JSON, or None for NULL."""
 
-_decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_NAN_HINT = " (JSON has no NaN or Infinity: write null, or a string)"
+decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 class Record(msgspec.Struct, gc=False):
@@ -35,8 +36,13 @@ class Record(msgspec.Struct, gc=False):
     values: list[Field]
 
 
-def parse_error(line: int, message: str) -> BadRequest:
-    return BadRequest(message, sqlstate="22P04", detail={"line": line})
+def parse_error(line: int, message: str, sqlstate: str = "22P04") -> BadRequest:
+    """Returns the error for a line of a file. If an option settles it, `message` names that as the command does."""
+    return BadRequest(message, sqlstate=sqlstate, detail={"line": line})
+
+
+def unfit_value(line: int, error: Exception) -> BadRequest:
+    return parse_error(line, f"no column holds such a value: {error}")
 
 
 def lines_of(file: IO[bytes], encoding: str) -> Generator[str]:
@@ -54,8 +60,7 @@ def lines_of(file: IO[bytes], encoding: str) -> Generator[str]:
     except UnicodeError as error:
         if isinstance(error, UnicodeDecodeError):  # the decoder reads ahead of the lines
             number += error.object[: error.start].count(b"\n")
-        advice = "name its encoding with --encoding, such as cp1252 or utf-16"
-        raise ambiguity(number, f"the file is not in {encoding}: {advice}", "22021") from None
+        raise parse_error(number, f"the file is not in {encoding}: {ENCODING_ADVICE}", "22021") from None
     finally:
         with suppress(ValueError):  # the file's owner has closed it already
             text.detach()
@@ -69,9 +74,9 @@ def from_json_lines(file: IO[bytes], encoding: str) -> Iterator[Record]:
         for number, line in enumerate(lines, 1):
             if not line.isspace():
                 try:
-                    row = _decode_object(line)
+                    row = decode_object(line)
                 except (ValueError, RecursionError) as error:
-                    hint = " (JSON has no NaN or Infinity: write null, or a string)" * ("NaN" in line or "Inf" in line)
+                    hint = _NAN_HINT if "NaN" in line or "Inf" in line else ""
                     raise parse_error(number, f"the line is not a JSON object: {error}{hint}") from None
                 yield Record(number, (*row,), [*row.values()])
 
@@ -79,9 +84,9 @@ def from_json_lines(file: IO[bytes], encoding: str) -> Iterator[Record]:
 def from_dict(line: int, row: Mapping[str, Any]) -> Record:
     """Returns the record of a dict. Raises BadRequest if a value has no form in JSON."""
     try:
-        values = _decode_object(encode_json(_to_json(row)))
+        values = decode_object(encode_json(_to_json(row)))
     except (TypeError, ValueError, RecursionError) as error:
-        raise parse_error(line, f"no column holds such a value: {error}") from None
+        raise unfit_value(line, error) from None
     return Record(line, tuple(values), list(values.values()))
 
 

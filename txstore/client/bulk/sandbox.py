@@ -22,7 +22,6 @@ from txstore.client.bulk.batches import LoadBatch, batches
 from txstore.client.bulk.layout import FileFormat, TableLayout
 from txstore.client.bulk.options import LoadOptions
 from txstore.client.bulk.records import Record
-from txstore.client.bulk.spellings import Respeller
 from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -46,7 +45,7 @@ def read_in_process(layout: TableLayout, format: FileFormat, data: bytes, option
 
     Raises the errors of the readers, and TooLarge above MAX_ROWS or MAX_BYTES.
     """
-    records = _limited(formats.reader(format, io.BytesIO(data), Respeller(layout, options)))
+    records = _limited(formats.reader(format, io.BytesIO(data), layout, options))
     batch = next(batches(layout, records, skip=0, max_rows=0, date_order=options.date_order), None)
     if batch is not None and sum(len(row.text) + 1 for row in batch.rows) > MAX_BYTES:
         raise TooLarge(_LIMITS)

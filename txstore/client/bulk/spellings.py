@@ -16,13 +16,15 @@ from typing import NamedTuple
 from msgspec import Raw, json
 
 from txstore.client.bulk.layout import INTEGER_TYPES, JSON_TYPES, NUMBER_TYPES, ColumnLayout, TableLayout
-from txstore.client.bulk.options import LoadOptions, ambiguity
-from txstore.client.bulk.records import Field, Record, parse_error
+from txstore.client.bulk.options import LoadOptions
+from txstore.client.bulk.records import Field, Record, parse_error, unfit_value
+from txstore.client.bulk.values import parts_in, text_of
 
 MAX_SHAPES = 1_000  # the rules are kept for this many sets of keys
 
 _DATE_TYPES = ("date", "timestamp without time zone", "timestamp with time zone")
 _DATE_RANGES = ("daterange", "tsrange", "tstzrange", "datemultirange", "tsmultirange", "tstzmultirange")
+_WITH_DATES = _DATE_TYPES + _DATE_RANGES
 # Like numbers, dates and JSON, these types have no value for the empty text, so there it can only mean NULL.
 _WITHOUT_EMPTY_TEXT = ("boolean", "uuid", "interval", "time without time zone", "inet")
 
@@ -45,60 +47,41 @@ other value. Python unpacks a tuple faster than a NamedTuple.
 
 
 class _Reading(NamedTuple):
-    """Has what the rules need of the options. `trusts_point` says that 1.234 is below two, as in COPY and JSON."""
+    """Has what the rules need to know of a file. The fields are the arguments of `respelled`."""
 
-    decimal: str
+    layout: TableLayout
+    options: LoadOptions
     trusts_point: bool
-    knows_date_order: bool
-    json_strings: str
 
 
-class Respeller:
-    """Prepares the records of one file for the table with this `layout`. The file may be read more than once."""
+def respelled(
+    records: Iterator[Record], layout: TableLayout, options: LoadOptions, trusts_point: bool = True
+) -> Iterator[Record]:
+    """Yields the records with values that PostgreSQL reads as they are meant. Raises BadRequest.
 
-    def __init__(self, layout: TableLayout, options: LoadOptions) -> None:
-        self.layout = layout
-        self.options = options
-        self._is_plain = False  # it has seen all records, and changed no value
-
-    def respelled(
-        self, records: Iterator[Record], trusts_point: bool = True, json_strings: str = ""
-    ) -> Iterator[Record]:
-        """Returns the records with values that PostgreSQL reads as they are meant. The iterator raises BadRequest.
-
-        Unless the format `trusts_point`, the point in 1.234 may also group thousands. `json_strings` is the format's
-        default for that option.
-        """
-        options = self.options
-        # PostgreSQL's default order says nothing about a file.
-        knows_date_order = bool(options.date_order) or self.layout.date_order != "mdy"
-        reading = _Reading(options.decimal, trusts_point, knows_date_order, options.json_strings or json_strings)
-        return records if self._is_plain else self._respelled(records, reading)
-
-    def _respelled(self, records: Iterator[Record], reading: _Reading) -> Iterator[Record]:
-        rules_by_names = dict[tuple[str, ...], list[_Rule]]()
-        names = None
-        rules = list[_Rule]()
-        is_plain_file = True
-        for record in records:
-            if record.names != names:
-                names = record.names
-                if len(rules_by_names) > MAX_SHAPES:
-                    rules_by_names.clear()
-                if names not in rules_by_names:
-                    rules_by_names[names] = _rules(record, self.layout, reading)
-                rules = rules_by_names[names]
-            values = record.values
-            for place, is_plain_text, is_plain_json, respell in rules:
-                value = values[place]
-                if value is not None and not (is_plain_text(value) if isinstance(value, str) else is_plain_json(value)):
-                    try:
-                        values[place] = respell(record.line, value)
-                    except ValueError as error:
-                        raise parse_error(record.line, f"no column holds such a value: {error}") from None
-                    is_plain_file &= values[place] is value
-            yield record
-        self._is_plain = is_plain_file
+    `trusts_point` says that 1.234 is below two, as in COPY and JSON. Otherwise the point may also group thousands.
+    """
+    reading = _Reading(layout, options, trusts_point)
+    rules_by_names = dict[tuple[str, ...], list[_Rule]]()
+    names = None
+    rules = list[_Rule]()
+    for record in records:
+        if record.names != names:
+            names = record.names
+            if len(rules_by_names) > MAX_SHAPES:
+                rules_by_names.clear()
+            if names not in rules_by_names:
+                rules_by_names[names] = _rules(record, reading)
+            rules = rules_by_names[names]
+        values = record.values
+        for place, is_plain_text, is_plain_json, respell in rules:
+            value = values[place]
+            if value is not None and not (is_plain_text(value) if isinstance(value, str) else is_plain_json(value)):
+                try:
+                    values[place] = respell(record.line, value)
+                except (ValueError, RecursionError) as error:
+                    raise unfit_value(record.line, error) from None
+        yield record
 
 
 def has_empty_text(column: ColumnLayout) -> bool:
@@ -106,14 +89,15 @@ def has_empty_text(column: ColumnLayout) -> bool:
     return column.base not in (*NUMBER_TYPES, *_DATE_TYPES, *JSON_TYPES, *_WITHOUT_EMPTY_TEXT)
 
 
-def _rules(record: Record, layout: TableLayout, reading: _Reading) -> list[_Rule]:
+def _rules(record: Record, reading: _Reading) -> list[_Rule]:
     """Returns the rules for records with the names of this one."""
+    layout = reading.layout
     columns = [layout.by_name[name] for name in layout.names_for(record.names, record.line)]
-    rules = [_rule(place, column, layout, reading) for place, column in enumerate(columns) if not column.is_generated]
+    rules = [_rule(place, column, reading) for place, column in enumerate(columns) if not column.is_generated]
     return [rule for rule in rules if rule is not None]
 
 
-def _rule(place: int, column: ColumnLayout, layout: TableLayout, reading: _Reading) -> _Rule | None:
+def _rule(place: int, column: ColumnLayout, reading: _Reading) -> _Rule | None:
     def rule(text: str, raw: str, respell: Callable[..., Field]) -> _Rule:
         """Takes the patterns of plain texts and of plain JSON. Without one, only the empty text is not plain."""
         is_plain_text = re.compile(text, re.ASCII).match if text else bool
@@ -124,10 +108,10 @@ def _rule(place: int, column: ColumnLayout, layout: TableLayout, reading: _Readi
         return rule(r"-?\d+\Z", r"-?\d+\Z|null", _integer)
     if column.base in NUMBER_TYPES:
         fraction = r"\.\d+" if reading.trusts_point else r"\.\d\d?"
-        return rule(r"-?\d+\Z" if reading.decimal == "," else rf"-?\d+(?:{fraction})?\Z", r'[^"]', _number)
+        return rule(r"-?\d+\Z" if reading.options.decimal == "," else rf"-?\d+(?:{fraction})?\Z", r'[^"]', _number)
     if column.base in _DATE_TYPES:
         return rule(r"\d{4}-", r'"\d{4}-|null', _date)
-    if layout.contains(column.base, _DATE_TYPES + _DATE_RANGES):
+    if reading.layout.contains(column.base, _WITH_DATES):
         return rule(r"(?!)", r"null", _date)
     if column.base in JSON_TYPES:
         return rule("", r'[^"]', _json)
@@ -155,15 +139,16 @@ def _number(column: ColumnLayout, reading: _Reading, line: int, value: str | Raw
         return None
     if not _is_string(value) or not _WITH_MARKS.fullmatch(text):
         return value
-    if not reading.decimal:
+    mark = reading.options.decimal
+    if not mark:
         trusts_point = reading.trusts_point and column.base not in INTEGER_TYPES
         if not _WITH_POINT.fullmatch(text) or (_THOUSANDS.fullmatch(text) and not trusts_point):
             advice = "name the decimal mark with --decimal , or --decimal ."
-            raise ambiguity(line, f"{_where(column, text)} has a mark that may group thousands: {advice}", "22P02")
+            raise parse_error(line, f"{_where(column, text)} has a mark that may group thousands: {advice}", "22P02")
         return value
-    if not _WITH_DECIMAL[reading.decimal].fullmatch(text):
-        raise ambiguity(line, f"{_where(column, text)} is no number with --decimal {reading.decimal}", "22P02")
-    return re.sub(rf"[^\deE+{reading.decimal}-]", "", text).replace(",", ".")
+    if not _WITH_DECIMAL[mark].fullmatch(text):
+        raise parse_error(line, f"{_where(column, text)} is no number with --decimal {mark}", "22P02")
+    return re.sub(rf"[^\deE+{mark}-]", "", text).replace(",", ".")
 
 
 def _integer(column: ColumnLayout, reading: _Reading, line: int, value: str | Raw) -> Field:
@@ -179,20 +164,26 @@ def _integer(column: ColumnLayout, reading: _Reading, line: int, value: str | Ra
 
 
 def _date(column: ColumnLayout, reading: _Reading, line: int, value: str | Raw) -> Field:
-    """Refuses a date whose day and month PostgreSQL could swap."""
-    text = _text(value).strip()
-    if not text:
+    """Refuses a value that is or contains a date which PostgreSQL could misread."""
+    parts = reading.layout.parts
+    text = value if isinstance(value, str) else text_of(bytes(value), column.base, parts).decode()
+    if not text.strip():
         return None
-    if re.fullmatch(r"\d{9,}(\.\d*)?", text):  # PostgreSQL would read a year of five digits or more
-        raise parse_error(line, f"{_where(column, text)} is a number, and no date: write it as 2026-12-31")
-    if not reading.knows_date_order:
-        for match in _SHORT_DATE.finditer(text):
-            first = int(match[1])
-            second = int(match[2])
-            if not (first <= 12 < second or first == second):
-                advice = "name the order with --date-order dmy, mdy or ymd"
-                raise ambiguity(line, f"{_where(column, match[0])} may not begin with the month: {advice}", "22007")
+    # PostgreSQL's default order says nothing about a file.
+    knows_order = reading.options.date_order or reading.layout.date_order != "mdy"
+    for date in map(str.strip, parts_in(text, column.base, parts, _WITH_DATES)):
+        if re.fullmatch(r"\d{9,}(\.\d*)?", date):  # PostgreSQL would read a year of five digits or more
+            raise parse_error(line, f"{_where(column, date)} is a number, and no date: write it as 2026-12-31")
+        if not knows_order and (match := next(filter(_may_be_swapped, _SHORT_DATE.finditer(date)), None)):
+            advice = "name the order with --date-order dmy, mdy or ymd"
+            raise parse_error(line, f"{_where(column, match[0])} may not begin with the month: {advice}", "22007")
     return value
+
+
+def _may_be_swapped(date: re.Match[str]) -> bool:
+    first = int(date[1])
+    second = int(date[2])
+    return not (first <= 12 < second or first == second)
 
 
 def _json(column: ColumnLayout, reading: _Reading, line: int, value: str | Raw) -> Field:
@@ -201,12 +192,14 @@ def _json(column: ColumnLayout, reading: _Reading, line: int, value: str | Raw) 
     """
     if isinstance(value, str):
         return None  # it is empty
-    if reading.json_strings == "keep":
+    if reading.options.json_strings == "keep":
         return bytes(value).decode()
     text = _text(value)
-    if not reading.json_strings and not (text.startswith(('"', "[", "{")) or text == "null" or text != text.strip()):
+    if not reading.options.json_strings and not (
+        text.startswith(('"', "[", "{")) or text == "null" or text != text.strip()
+    ):
         advice = "choose with --json-strings keep or --json-strings parse"
-        raise ambiguity(line, f"{_where(column, text)} may be a string or the text of a value: {advice}", "22P02")
+        raise parse_error(line, f"{_where(column, text)} may be a string or the text of a value: {advice}", "22P02")
     return value
 
 

@@ -1,29 +1,52 @@
-"""Turns a value in JSON into a field of CSV, which has PostgreSQL's text for it.
+"""Turns a value in JSON into a field of CSV, which has PostgreSQL's text for it, and finds the parts of such a text.
 
 A string is the value's text. A list is an array, and an object a composite value, if the column's type is one.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Collection, Iterator
+
 from msgspec import Raw, json
 
 from txstore.client.bulk.layout import ELEMENT, JSON_TYPES, TypeParts
+from txstore.client.bulk.records import decode_object
 
 _decode_string = json.Decoder(str).decode
 _decode_list = json.Decoder(list[Raw]).decode
-_decode_object = json.Decoder(dict[str, Raw]).decode
-
-
-def field_of(value: str, type: str, parts: TypeParts) -> str:
-    """Returns the field for a string, a list or an object, as a value of the base type `type`. Raises ValueError."""
-    return quoted(_text(value.encode(), type, parts).decode())
+# These match an element of an array's text, a field of a composite's text with its comma, and the quoting in either.
+_ELEMENT = re.compile(r'(?:"(?:[^"\\]|\\.)*+"|\\.|[^{},"\\])++', re.DOTALL)
+_FIELD = re.compile(r'((?:"(?:[^"\\]|\\.)*+"|\\.|[^,"\\])*+),', re.DOTALL)
+_QUOTING = re.compile(r'\\(.)|"(")|"', re.DOTALL)
 
 
 def quoted(text: str) -> str:
     return f'"{text.replace('"', '""')}"'
 
 
-def _text(value: bytes, type: str, parts: TypeParts) -> bytes:
+def parts_in(text: str, type: str, parts: TypeParts, wanted: Collection[str]) -> Iterator[str]:
+    """Yields the texts of the elements and fields, at any depth, that have one of the `wanted` types.
+
+    `text` is a value of the base type `type`. If it is malformed, PostgreSQL refuses it later.
+    """
+    if type in wanted:
+        yield text
+    elif ELEMENT in parts.get(type, ()):
+        for element in _ELEMENT.findall(text):
+            yield from parts_in(_QUOTING.sub(r"\1\2", element), parts[type][ELEMENT], parts, wanted)
+    elif type in parts:
+        rest = text.strip()[1:-1] + ","
+        position = 0
+        for field_type in parts[type].values():
+            if (field := _FIELD.match(rest, position)) is None:
+                return
+            position = field.end()
+            yield from parts_in(_QUOTING.sub(r"\1\2", field[1]), field_type, parts, wanted)
+
+
+def text_of(value: bytes, type: str, parts: TypeParts) -> bytes:
+    """Returns PostgreSQL's text for any JSON, as a value of the base type `type`. Raises ValueError."""
     if value.startswith(b'"'):
         return _decode_string(value).encode()
     if value.startswith(b"[") and ELEMENT in parts.get(type, ()):
@@ -46,7 +69,7 @@ def _array_text(value: bytes, element_type: str, parts: TypeParts) -> bytes:
 
 def _composite_text(value: bytes, type: str, parts: TypeParts) -> bytes:
     """Returns the text of a composite value. The fields that the object lacks are NULL."""
-    given = _decode_object(value)
+    given = decode_object(value)
     if unknown := [name for name in given if name not in parts[type]]:
         raise ValueError(f"the type {type} has no field {unknown[0]!r:.80}")
     texts = []
@@ -60,5 +83,5 @@ def _part_text(value: bytes, type: str, parts: TypeParts) -> bytes:
     """Returns an element or a field, as it stands within the text of the whole. There, JSON keeps its strings."""
     if not value.startswith((b'"', b"[", b"{")):
         return value  # an array spells numbers, booleans and null as JSON does
-    text = value if type in JSON_TYPES else _text(value, type, parts)
+    text = value if type in JSON_TYPES else text_of(value, type, parts)
     return b'"%b"' % text.replace(b"\\", b"\\\\").replace(b'"', b'\\"')

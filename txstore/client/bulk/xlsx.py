@@ -16,6 +16,7 @@ from decimal import Decimal
 from itertools import chain, islice
 from tempfile import TemporaryDirectory
 from typing import IO, Any
+from zipfile import ZipFile
 
 import openpyxl
 import xlsxwriter
@@ -23,12 +24,18 @@ from msgspec import Raw
 from openpyxl.cell.read_only import EMPTY_CELL
 from openpyxl.utils import get_column_letter
 
-from txstore.client.bulk import layout as limits
 from txstore.client.bulk.grids import HEAD_ROWS, GridRow, below_header, find_header
-from txstore.client.bulk.layout import FLOAT_TYPES, NUMBER_TYPES, ColumnLayout, TableLayout, too_many_for_sheet
-from txstore.client.bulk.options import LoadOptions, ambiguity
+from txstore.client.bulk.layout import (
+    FLOAT_TYPES,
+    MAX_SHEET_ROWS,
+    NUMBER_TYPES,
+    ColumnLayout,
+    TableLayout,
+    too_many_for_sheet,
+)
+from txstore.client.bulk.options import LoadOptions
 from txstore.client.bulk.records import Field, Record, parse_error
-from txstore.client.bulk.spellings import Respeller
+from txstore.client.bulk.spellings import respelled
 from txstore.errors import StoreError, TooLarge
 from txstore.protocol.requests import Value
 
@@ -36,6 +43,10 @@ DIGITS = 15  # a spreadsheet keeps this many of a number
 MAX_PLACES = 30  # a number format shows at most this many decimal places
 MAX_CELL_CHARACTERS = 32_767
 COLUMN_WIDTH = 20  # a narrower cell would show a timestamp as ###
+# A workbook may unpack to this much. Its sheets are streamed, but its other parts, such as the shared strings, are held
+# in memory. A full sheet with ten different texts of 40 characters in each row needs about half of the second limit.
+MAX_SHEETS_BYTES = 8 << 30
+MAX_OTHER_BYTES = 1 << 30
 
 _FIXED_FORMAT = re.compile(r"(0+)(?:\.(0+))?")  # such a number format shows leading or trailing zeros
 _NUMBER = re.compile(r"-?\d+(?:\.(\d+))?(e[+-]\d+)?")
@@ -47,15 +58,16 @@ _FIRST_DAY = "1900-03-01"
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff]|FFF[EF])_")
 
 
-def from_xlsx(file: IO[bytes], respeller: Respeller) -> Iterator[Record]:
+def from_xlsx(file: IO[bytes], layout: TableLayout, options: LoadOptions) -> Iterator[Record]:
     """Yields the records of a workbook's sheet, whose `line` is the number of the row. A formula gives the result that
     the spreadsheet has saved.
     """
-    return respeller.respelled(_records(file, respeller.layout, respeller.options), trusts_point=False)
+    return respelled(_records(file, layout, options), layout, options, trusts_point=False)
 
 
 def _records(file: IO[bytes], layout: TableLayout, options: LoadOptions) -> Iterator[Record]:
     try:
+        _check_size(file)
         with ExitStack() as books:
             rows = enumerate(_rows(books, file, options.sheet, data_only=True), 1)
             head = list(islice(rows, HEAD_ROWS))
@@ -72,6 +84,18 @@ def _records(file: IO[bytes], layout: TableLayout, options: LoadOptions) -> Iter
         raise parse_error(1, f"the file cannot be read as .xlsx: {error!s:.200}") from None
 
 
+def _check_size(file: IO[bytes]) -> None:
+    """Raises TooLarge if the workbook unpacks to too much. `zipfile` reads only the size that a part states."""
+    with ZipFile(file) as archive:
+        parts = archive.infolist()
+    sheets = sum(part.file_size for part in parts if part.filename.startswith("xl/worksheets/"))
+    others = sum(part.file_size for part in parts) - sheets
+    for what, size, limit in (("sheets", sheets, MAX_SHEETS_BYTES), ("texts and styles", others, MAX_OTHER_BYTES)):
+        if size > limit:
+            sizes = f"{size >> 20:,} MiB, and the limit is {limit >> 20:,} MiB"
+            raise TooLarge(f"the workbook's {what} unpack to {sizes}: save the sheet as CSV")
+
+
 def _rows(books: ExitStack, file: IO[bytes], name: str, data_only: bool) -> Iterator[Sequence[Any]]:
     """Yields the cells of each row of the sheet with this `name`, or else of the only visible one that has cells."""
     with warnings.catch_warnings(action="ignore"):  # they concern what would be lost if the workbook were saved
@@ -85,7 +109,7 @@ def _rows(books: ExitStack, file: IO[bytes], name: str, data_only: bool) -> Iter
         chosen = [sheet for sheet in sheets if sheet.sheet_state == "visible" and any(sheet.rows)] or sheets[:1]
     if len(chosen) != 1:
         titles = ", ".join(repr(sheet.title) for sheet in chosen or sheets)
-        raise ambiguity(1, f"the workbook has the sheets {titles:.300}: name one of them with --sheet")
+        raise parse_error(1, f"the workbook has the sheets {titles:.300}: name one of them with --sheet")
     yield from chosen[0].rows
 
 
@@ -175,7 +199,7 @@ class SheetWriter:
             self._sheet.write_string(0, index, name, bold)
 
     def add(self, rows: list[list[Value]]) -> bool:
-        if self._row + len(rows) > limits.MAX_SHEET_ROWS:
+        if self._row + len(rows) > MAX_SHEET_ROWS:
             raise too_many_for_sheet()
         for row in rows:
             self._row += 1
@@ -195,7 +219,7 @@ class SheetWriter:
         elif (
             base in ("date", "timestamp without time zone") and (parts := _TIME.fullmatch(text)) and text >= _FIRST_DAY
         ):
-            number_format = "yyyy-mm-dd" + " hh:mm:ss" * bool(parts[1]) + ".000" * bool(parts[2])
+            number_format = f"yyyy-mm-dd{' hh:mm:ss' if parts[1] else ''}{'.000' if parts[2] else ''}"
             self._sheet.write_datetime(self._row, index, datetime.fromisoformat(text), self._format(number_format))
         elif len(text.encode("utf-16-le")) > 2 * MAX_CELL_CHARACTERS:  # a spreadsheet counts an emoji twice
             cell = f"{get_column_letter(index + 1)}{self._row + 1}"

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from txstore.client import Cluster, Transaction
+from txstore.client.blocking import table_layout
 from txstore.client.bulk.batches import BATCH_ROWS, batches
-from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.pool import request_origin
 from txstore.errors import StoreError, TooLarge
 from txstore.protocol import audit
@@ -264,8 +264,7 @@ def _system_rows_writer(
     if replaced[STATE_TABLE]:
         store.run([[audit.CREATE_TABLE]])
     tables = [obj for obj in objects if obj.kind == schema.TABLE]
-    described = [store.cluster.query(DESCRIBE, [table.name, "{public}"], TIMEOUT_S) for table in tables]
-    layouts = [TableLayout(table.name, rows) for table, rows in zip(tables, described, strict=True)]
+    layouts = [table_layout(store.cluster, f"public.{table.name}", TIMEOUT_S) for table in tables]
 
     def write(txn: Transaction) -> None:
         for table, layout in zip(tables, layouts, strict=True):

@@ -1,7 +1,8 @@
 """Records in the data directory how far a load has come, so that the same command continues it after any signal.
 
 *Invariant*: the record has the load's key before the first batch is sent, and lags by at most one batch. The key keeps
-that batch from being committed twice.
+that batch from being committed twice, but only while the store keeps the key. So the record's time is never later than
+the first sending of that batch.
 """
 
 from __future__ import annotations
@@ -9,28 +10,27 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import time
 from contextlib import suppress
+from datetime import datetime
 from pathlib import Path
 from typing import IO
 from uuid import UUID
 
 import msgspec
 
-KEY_LIFETIME_S = 3_600  # by default, the store keeps an idempotency key this long
-_RECORD_BYTES = 128
+from txstore.client.bulk.options import LoadOptions
 
 
 class Position(msgspec.Struct):
-    """Says that a load with this `key` had committed the file's first `rows` at `saved_at`, in seconds since 1970."""
+    """Says that a load with this `key` and these `options` has committed the file's first `rows`.
+
+    The next batch may have been sent, but not before `sent_since`. That is None if the store has refused the batch.
+    """
 
     key: UUID
+    options: LoadOptions
     rows: int
-    saved_at: float
-
-    @property
-    def is_expired(self) -> bool:
-        return time.time() - self.saved_at > KEY_LIFETIME_S
+    sent_since: datetime | None
 
 
 class Checkpoint:
@@ -53,13 +53,20 @@ class Checkpoint:
         except OSError:
             self.close()
             raise
+        record = self._path.read_bytes()
+        self._size = len(record)
         self.stopped_at: Position | None = None
         with suppress(msgspec.DecodeError):  # the record is new
-            self.stopped_at = msgspec.json.decode(os.read(self._descriptor, _RECORD_BYTES), type=Position)
+            self.stopped_at = msgspec.json.decode(record, type=Position)
 
-    def save(self, key: UUID, rows: int) -> None:
-        """Replaces the record with a single write, which a signal cannot cut short."""
-        os.pwrite(self._descriptor, msgspec.json.encode(Position(key, rows, time.time())).ljust(_RECORD_BYTES), 0)
+    def save(self, position: Position) -> None:
+        """Replaces the record with a single write, which a signal cannot cut short.
+
+        It keeps `stopped_at` while the batch that is in doubt there has no outcome.
+        """
+        old = self.stopped_at
+        if not (old and old.sent_since and old.key == position.key and position.rows <= old.rows):
+            self._size = os.pwrite(self._descriptor, msgspec.json.encode(position).ljust(self._size), 0)
 
     def remove(self) -> None:
         self._path.unlink(missing_ok=True)

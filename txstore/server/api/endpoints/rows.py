@@ -14,11 +14,12 @@ from weakref import WeakValueDictionary
 
 from msgspec import Meta, Struct
 
-from txstore.client import Cluster, pages
+from txstore.client import pages
 from txstore.client.arguments import NOW
+from txstore.client.blocking import table_layout
 from txstore.client.bulk import formats, sandbox
 from txstore.client.bulk.batches import LoadBatch
-from txstore.client.bulk.layout import MEDIA_TYPES, PAGE_ROWS, FileFormat, TableLayout, describe, show_search_path
+from txstore.client.bulk.layout import MEDIA_TYPES, PAGE_ROWS, FileFormat, TableLayout
 from txstore.client.bulk.options import DateOrder, DecimalMark, EmptyRows, JsonStrings, LoadOptions
 from txstore.errors import TooManyRequests
 from txstore.protocol import requests
@@ -129,9 +130,9 @@ class RowsView(StoreView):
         file = io.BytesIO()
         # The columns and the rows are read at one snapshot, which a cursor keeps for the later pages.
         snapshot = pages.snapshot_of(query.cursor) or query.as_of or NOW
-        layout, ts = _layout(cluster, name, query.timeout_ms, str(snapshot))
+        layout = table_layout(cluster, name, query.timeout_ms / 1000, snapshot)
         format = FileFormat(query.format)
-        read = requests.Request([layout.unload_statement(format)], query.timeout_ms, as_of=str(ts))
+        read = requests.Request([layout.unload_statement(format)], query.timeout_ms, as_of=str(layout.ts))
         reply = cluster.submit(pages.page_request(read, min(query.page_rows, layout.page_rows), query.cursor))
         with closing(formats.writer(format, layout, file)) as writer:
             writer.add(reply.results[0].rows)
@@ -147,16 +148,9 @@ class RowsView(StoreView):
         seconds = query.timeout_ms / 1000
         options = LoadOptions(**{option: getattr(query, option) for option in LoadOptions.__struct_fields__})
         options.check()
-        layout, _ = _layout(cluster, name, query.timeout_ms)
+        layout = table_layout(cluster, name, seconds)
         batch = _read(request.user.pk, layout, FORMAT_OF[body.media_type], body.data, options)
         return Loaded(0 if batch is None else cluster.load(name, batch, timeout=seconds, idempotency_key=key))
-
-
-def _layout(cluster: Cluster, name: str, timeout_ms: int, as_of: str = "") -> tuple[TableLayout, int]:
-    """Returns the table's layout, and the timestamp of the snapshot that shows it."""
-    path = cluster.submit(requests.Request([show_search_path()], timeout_ms, read_only=True)).results[0].rows[0][0]
-    reply = cluster.submit(requests.Request([describe(name, path)], timeout_ms, read_only=True, as_of=as_of))
-    return TableLayout(name, reply.results[0].rows), reply.session_token
 
 
 def _read(user: int, layout: TableLayout, format: FileFormat, data: bytes, options: LoadOptions) -> LoadBatch | None:
