@@ -530,7 +530,8 @@ class MoveFacts:
 
     `absent_s` says for how long no mover has worked although one is needed, or is None. `stops_writes` says that the
     application may be unable to write to either side. `slot_bytes` is None without a slot, `slot_room_bytes` without a
-    limit, and `way_back_lag_s` unless the source follows the store.
+    limit, and `way_back_lag_s` unless the source follows the store. `unfit_rows` counts the rows that the store cannot
+    hold, by table. It has no keys or values, because all staff can read a check's message.
     """
 
     database: str
@@ -541,6 +542,7 @@ class MoveFacts:
     slot_bytes: int | None = None
     slot_room_bytes: int | None = None
     way_back_lag_s: float | None = None
+    unfit_rows: str = ""
 
 
 @dataclass(frozen=True)
@@ -591,6 +593,8 @@ class Moves(Check):
             yield self._judge_absence(move, move.absent_s)
         if move.slot_bytes is not None:
             yield from self._judge_slot(move.slot_bytes, move.slot_room_bytes, is_estimate=move.absent_s is not None)
+        if move.unfit_rows:
+            yield HealthState.WARN, f"the source has {move.unfit_rows}, which the page Moves names"
         if move.way_back_lag_s is not None:
             lag_s = move.way_back_lag_s
             yield level(lag_s, self.warn_lag_s, self.fail_lag_s), f"the source is up to {lag_s:.0f} s behind"

@@ -91,7 +91,9 @@ class MoveRows(msgspec.Struct, array_like=True, tag="move rows"):
         # A batch has only the net change of each key, which counts as an update if the key stays.
         old_keys = {rows.key_of(stored.table, old.row) for old in removed}
         deltas[stored.table.id].updated_keys = old_keys & {rows.key_of(stored.table, new.row) for new in added}
-        steps = encoded_steps(self.context, list(deltas.values()))
+        # Showing a duplicate's key costs time, and the mover splits a refused batch until one row is left.
+        shown_keys = list(deltas) if len(added) == 1 else []
+        steps = encoded_steps(self.context, list(deltas.values()), shown_keys)
         return GatherResult(row_count=max(len(removed), len(added)), steps=steps)
 
     def _refuse_missing(self, old_rows: dict[int, Row]) -> None:
@@ -174,5 +176,6 @@ def _parse(table: TableDef, positions: list[int], source_rows: Sequence[Texts]) 
                 if text is not None:
                     row[at] = parse(text)
         except NotSupported as error:
-            raise NotSupported(f'{error.info.message}, in the column "{table.columns[at].name}"') from None
+            name = table.columns[at].name
+            raise NotSupported(f'{error.info.message}, in the column "{name}"', detail={"column": name}) from None
     return parsed

@@ -22,12 +22,14 @@ from txstore.client import Cluster
 from txstore.server import store
 from txstore.server.moving import health, record, status
 from txstore.server.moving.record import Identity, Phase, Progress, Record, State, summaries
+from txstore.server.moving.unfit import UnfitTable
 
 MIB = 1 << 20
 SOURCE = "dbname=shop host=old.example"
 SILENCE_S = 1_000  # a test is far shorter, so a report is either fresh or silent however slow the machine is
 DROP_RECORDS = "DROP TABLE IF EXISTS txstore_system_host_moves"
 DIVERGED = "the row (id)=(secret) of public.orders is missing"
+UNFIT = "the store cannot hold the row (id = secret) of public.orders"
 
 
 @pytest.fixture
@@ -142,6 +144,9 @@ def test_the_page_shows_each_phase_with_the_admins_thresholds(cluster: Cluster, 
 
 def test_only_staff_see_the_page_and_only_readers_the_problem(cluster: Cluster, django_user_model: Any) -> None:
     report(cluster, Phase.FOLLOWING, has_stopped=True, problem=DIVERGED)
+    move = Record(cluster, "shop")
+    move.take_over()
+    move.save(State(Phase.FOLLOWING, unfit={1: UnfitTable("public.orders", {"hash": UNFIT})}))
     visitor = Client()
     assert [visitor.get(path).status_code for path in ("/admin/moves/", "/admin/moves/live/")] == [302, 401]
     user = django_user_model.objects.create_user("olga", is_staff=True)
@@ -149,4 +154,4 @@ def test_only_staff_see_the_page_and_only_readers_the_problem(cluster: Cluster, 
     page = visitor.get("/admin/moves/").text
     assert ("reports a problem" in page, "secret" in page) == (True, False)
     user.user_permissions.add(Permission.objects.get(content_type__app_label="txstore", codename="read"))
-    assert DIVERGED in visitor.get("/admin/moves/").text
+    assert f"{DIVERGED}\n{UNFIT}" in visitor.get("/admin/moves/").text

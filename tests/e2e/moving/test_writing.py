@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from uuid import uuid4
@@ -13,13 +14,14 @@ import pytest
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from txstore.client import Cluster
-from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, Unavailable
 from txstore.protocol.requests import Request
 from txstore.server.moving import writing
 from txstore.server.moving.access import Access, access_change, closed_creation, mover_statement
 from txstore.server.moving.changes import Change, SequenceValue, Table, Truncate
 from txstore.server.moving.errors import Diverged, MoveError
 from txstore.server.moving.record import Identity, Record
+from txstore.server.moving.unfit import UnfitTable, UnfitTables, descriptions
 
 TIMEOUT_S = 120
 TOASTED_CHARACTERS = 300  # an update leaves out a longer value that it has not changed, as pgoutput does
@@ -47,6 +49,7 @@ class Copy:
         self.name = name
         self.store = cluster.in_database(name)
         self.tables: dict[int, Table] = {}
+        self.unfit: UnfitTables = {}
         self.record = Record(cluster, name)
         self.record.create(Identity(name, ""))
         self.record.take_over()
@@ -79,7 +82,8 @@ class Copy:
             columns = ", ".join(f'"{column}"' for column in table.columns)
             with self.source.cursor().copy(f"COPY {table.sql_name} ({columns}) TO STDOUT") as copy:
                 rows = [list(row) for row in copy.rows()]
-        return writing.load_rows(self.cluster, self.name, table, rows, self.record.guard(), lambda count: None)
+        unfit = self.unfit[table.oid] = UnfitTable(str(table))
+        return writing.load_rows(self.cluster, self.name, table, rows, self.record.guard(), lambda *_: None, unfit)
 
     def take_changes(self) -> list[Change | Truncate]:
         taken = "WITH taken AS (DELETE FROM log.changes RETURNING *) SELECT relation, old, new FROM taken ORDER BY id"
@@ -88,7 +92,7 @@ class Copy:
     def apply(self, *calls: list[Change | Truncate]) -> None:
         with self.cluster.transaction(TIMEOUT_S) as txn:
             for changes in calls:
-                writing.apply_changes(txn, self.name, changes)
+                writing.apply_changes(txn, self.name, changes, self.unfit)
             txn.submit([self.record.guard()])
 
     def follow(self, sql: str) -> None:
@@ -101,7 +105,12 @@ class Copy:
     def assert_same(self, query: str) -> None:
         assert sorted(self.rows(query), key=repr) == sorted(map(list, self.source.execute(query)), key=repr), query
 
+    def assert_unfit(self, *patterns: str) -> None:
+        for description, pattern in zip(descriptions(self.unfit), patterns, strict=True):
+            assert re.search(pattern, description), description
+
     def assert_same_rows(self) -> None:
+        self.assert_unfit()
         for table in self.tables.values():
             self.assert_same(f"SELECT ROW(t.*)::text FROM {table.sql_name} AS t")
 
@@ -330,13 +339,15 @@ def test_a_text_that_an_older_version_prints_differently_is_stored_and_found_in_
     assert copy.rows("TABLE t") == []
 
 
-def test_a_value_that_the_store_cannot_hold_is_refused_with_its_table(copy):
+def test_a_value_that_the_store_cannot_hold_is_left_out_and_named(copy):
     copy.define("CREATE TABLE times (born date);\nCREATE TABLE names (relation regclass)")
-    times = copy.watch("times")
-    with pytest.raises(MoveError, match=r'a row of public.times: .*years 1 to 9999, in the column "born"'):
-        copy.load(times, [["0044-03-15 BC"]])
-    with pytest.raises(MoveError, match=r"a row of public.names: .*regclass"):
-        copy.apply([Change(copy.watch("names"), None, {"relation": "times"})])
+    copy.load(copy.watch("times"), [["2000-01-01"], ["0044-03-15 BC"], ["2000-01-02"]])
+    copy.apply([Change(copy.watch("names"), None, {"relation": "times"})])
+    copy.assert_unfit(
+        r"""\(born = '0044-03-15 BC'\) of public.times: .*years 1 to 9999, in the column "born"$""",
+        r"\(relation = 'times'\) of public.names: .*regclass",
+    )
+    assert copy.rows("SELECT (SELECT count(*) FROM times), (SELECT count(*) FROM names)") == [[2, 0]]
 
 
 # -- rules and code
@@ -409,15 +420,33 @@ def test_a_change_that_does_not_fit_is_refused(copy):
     deletion = Change(bag, {"v": "secret"}, None)
     for changes, message in (
         ([deletion, Change(table, {"k": "2"}, {"k": "2", "u": "2"})], r"public.t .* the key \(k\)=\(2\)"),
-        ([Change(table, None, {"k": "1", "u": "2"})], "public.t .*t_pkey"),
-        ([Change(table, None, {"k": "2", "u": "1"})], "public.t .*t_u_key"),
         ([deletion, deletion], "public.bag .*no row has the values"),
     ):
         with pytest.raises(Diverged, match=message):
             copy.apply(changes)
-    with pytest.raises(Diverged, match="t_pkey"):
-        copy.load(table)
     copy.assert_same_rows()
+
+    copy.apply([Change(table, None, {"k": "2", "u": "1"}), Change(table, None, {"k": "1", "u": "2"})])
+    copy.assert_unfit(r"k = '2'.*t_u_key.*\(u\)=\(1\)", "k = '1'.*t_pkey")
+    assert copy.rows("TABLE t") == []  # a later change could mean either row with that key
+
+
+def test_a_batch_whose_outcome_is_unknown_is_stored_once(copy, monkeypatch):
+    def fail_around_commit(request: Request):
+        if (error := next(errors)) is None:
+            return submit(request)
+        if isinstance(error, OutcomeUnknown):
+            submit(request)
+        raise error
+
+    copy.define("CREATE TABLE bag (v int)")
+    submit = copy.cluster.submit
+    errors = iter([Unavailable("no node answers"), OutcomeUnknown("lost"), OutcomeUnknown("lost"), None])
+    with monkeypatch.context() as patch:
+        patch.setattr(writing, "RETRY_S", 0.01)
+        patch.setattr(copy.cluster, "submit", fail_around_commit)
+        copy.load(copy.watch("bag"), [["1"], ["1"]])
+    assert copy.rows("TABLE bag") == [[1], [1]]
 
 
 def test_a_mover_that_was_replaced_writes_nothing(copy):
@@ -444,9 +473,12 @@ def test_many_rows_are_loaded_changed_and_removed(copy, count):
     copy.source.execute(f"INSERT INTO t SELECT n, n FROM generate_series(1, {count}) AS n")
     table = copy.watch("t", "k")
     bag = copy.watch("bag")
-    reported = []
-    loaded = writing.load_rows(copy.cluster, copy.name, bag, [["1"]] * count, copy.record.guard(), reported.append)
-    assert (loaded, reported[0], reported[-1]) == (count, writing.BATCH_ROWS, count)
+    reported = {}
+    guard = copy.record.guard()
+    loaded = writing.load_rows(
+        copy.cluster, copy.name, bag, [["1"]] * count, guard, reported.setdefault, UnfitTable("")
+    )
+    assert (loaded, min(filter(None, reported)), max(reported)) == (count, writing.BATCH_ROWS, count)
     copy.load(table)
     copy.follow("UPDATE t SET u = -u WHERE k % 4 = 0")
     copy.assert_same("SELECT count(*), sum(u)::int8 FROM t")
@@ -466,10 +498,9 @@ def test_small_changes_of_large_rows_are_split_until_they_fit(copy_on_one_node):
     copy.apply([Change(table, {"k": str(k)}, {"k": str(k + 10), "n": "1"}) for k in range(5)])
     summary = copy.rows("SELECT k, n, left(body, 1), length(body) FROM t ORDER BY 1")
     assert summary == [[k + 10, 1, str(k), 9 << 20] for k in range(5)]
-    with pytest.raises(MoveError, match=r"cannot hold a row of public\.t"):
-        copy.load(table, [["1", "0", "x" * (17 << 20)]])
-    with pytest.raises(MoveError, match=r"cannot hold a row of public\.t"):
-        copy.apply([Change(table, None, {"k": "1", "n": "0", "body": "x" * (40 << 20)})])
+    copy.load(table, [["1", "0", "x" * (17 << 20)]])
+    copy.apply([Change(table, None, {"k": "2", "n": "0", "body": "x" * (40 << 20)})])
+    copy.assert_unfit(r"\(k = '1'\) of public.t, with body = 'x", r"\(k = '2'\) of public.t, with body = 'x")
     copy.apply([Truncate((table,))])
     assert copy.rows("SELECT k FROM t") == []
 

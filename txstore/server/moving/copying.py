@@ -3,25 +3,30 @@
 All tables come from the snapshot at which the slot begins, unless the mover is killed. Then the complete tables stay,
 and the others come from a newer snapshot. The follower skips the changes that a table's snapshot already has, so the
 copy is consistent once it has passed the newest snapshot. PostgreSQL's own subscriptions work in the same way.
+
+The snapshot lasts as long as the attempt, so the copy waits out an outage of the store instead of ending that.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from contextlib import closing
 
 from msgspec.structs import replace
 
 from txstore.client.loading import Progress as ShowRows
+from txstore.errors import StoreError
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.moving import schema, writing
 from txstore.server.moving.changes import Table
-from txstore.server.moving.errors import SchemaChanged
+from txstore.server.moving.errors import SchemaChanged, is_outage
 from txstore.server.moving.record import Phase, Plan, Progress, Record, State
 from txstore.server.moving.source import catalog, publication, schema_watch, slots, snapshots
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.slots import ExportedSnapshot
+from txstore.server.moving.unfit import UnfitTable
 
 WAITING_FOR_SNAPSHOT = "waiting for the source's open transactions to end"
 
@@ -108,15 +113,37 @@ class Copier:
 
     def _copy_table(self, exported: ExportedSnapshot, table: Table, show_rows: ShowRows) -> None:
         record = self._record
+        unfit = UnfitTable(str(table))
+
+        def show(count: int, outage: str) -> None:
+            self._progress.problem = outage
+            show_rows(count)
+
         try:
             with (
                 snapshots.open_snapshot(self._source, exported.name) as snapshot,
                 closing(snapshots.copy_rows(snapshot, table)) as rows,
             ):
-                writing.load_rows(record.cluster, record.database, table, rows, record.guard(), show_rows)
+                count = writing.load_rows(record.cluster, record.database, table, rows, record.guard(), show, unfit)
         except snapshots.SnapshotOutdated:
             return  # the table was truncated since, so `complete` takes it from a later snapshot
+        while outage := self._save_table(table, exported.lsn, unfit):
+            show(count, outage)
+            time.sleep(writing.RETRY_S)
+        show(count, "")
+
+    def _save_table(self, table: Table, lsn: int, unfit: UnfitTable) -> str:
+        """Saves that the table is complete. Returns "", or else the outage that has prevented it."""
+        record = self._record
         with self._state_lock:
-            copied_at = {**record.state.copied_at, table.oid: exported.lsn}
-            record.advance(replace(record.state, copied_at=copied_at))
-            self._progress.copied_tables = len(copied_at)
+            state = replace(record.state, copied_at={**record.state.copied_at, table.oid: lsn})
+            if unfit.rows:
+                state.unfit = {**state.unfit, table.oid: unfit}
+            try:
+                record.advance(state)
+            except StoreError as error:
+                if not is_outage(error):
+                    raise
+                return f"{error}; trying again"
+            self._progress.copied_tables = len(state.copied_at)
+        return ""

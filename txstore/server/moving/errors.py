@@ -7,6 +7,7 @@ MoveError               the mover stops, or refuses a request; somebody has to a
 ├── Diverged            a change does not fit the rows of the side that should get it
 ├── Blocked             another transaction at the source has kept a lock for too long
 ├── PasswordMissing     the source asks for a password, and none was given
+├── UnfitRows           the store lacks rows that it cannot hold, so there is no cutover
 └── FenceBlocked        the application's transactions have not ended in time; nothing was changed
 """
 
@@ -50,6 +51,10 @@ class PasswordMissing(MoveError):
     """The source answers, and asks for a password that the mover does not have."""
 
 
+class UnfitRows(MoveError):
+    """The source has rows that the store cannot hold. The message names them."""
+
+
 class FenceBlocked(MoveError):
     """The source's writes could not be stopped in time, so they go on."""
 
@@ -61,3 +66,8 @@ def is_transient(error: Exception) -> bool:
     # ExpectationFailed comes from the record's guard, and NotFound from a node that has forgotten a transaction.
     kinds = (Unavailable, OutcomeUnknown, ResultsLost, TransactionAborted, ExpectationFailed, NotFound)
     return error.info.retryable or isinstance(error, kinds) or error.info.sqlstate == NOT_OPEN
+
+
+def is_outage(error: StoreError) -> bool:
+    """Returns whether the same transaction may get past the error, within the same attempt."""
+    return is_transient(error) and not isinstance(error, ExpectationFailed)

@@ -3,12 +3,14 @@
 *Invariants*:
 
 - A transaction of the store has whole transactions of the source, in their order, and the position after the last one.
+  It lacks only their unfit rows, which it saves with that position.
 - The slot is told only a position that the store has committed. So a slot beyond the store's position means a loss.
 """
 
 from __future__ import annotations
 
 import time
+from copy import deepcopy
 
 from msgspec.structs import replace
 
@@ -20,6 +22,7 @@ from txstore.server.moving.record import Plan, Record
 from txstore.server.moving.source import schema_watch
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.stream import Begin, ChangeStream, Commit, Reached
+from txstore.server.moving.unfit import UnfitTables
 
 COLLECT_S = 0.25  # a batch waits this long for more transactions, because each commit also checks the source's schema
 IDLE_SAVE_S = 2.0  # a position without changes is saved this often, so that the source can free its log
@@ -82,23 +85,24 @@ class Follower:
         is_due = self._read_lsn >= until_lsn or time.monotonic() >= self._saved_at + IDLE_SAVE_S
         if not chunk.changes and not is_due:
             return
+        unfit = deepcopy(self._record.state.unfit)
         # Only the nodes' `txn_timeout_ms` limits its time.
         with self._record.cluster.transaction(timeout=MAX_TIMEOUT_MS / 1000) as txn:
-            self._write(txn, chunk)
+            self._write(txn, chunk, unfit)
             while self._is_within_transaction(until_lsn):
                 # The deadline has passed, so the chunk ends with this transaction of the source.
-                self._write(txn, self._read_chunk(until_lsn, 0.0))
+                self._write(txn, self._read_chunk(until_lsn, 0.0), unfit)
             # Decoding shows no DDL, so only this check keeps rows from being applied under an outdated schema.
             schema_watch.check_schema(self._control, self._plan.fingerprints)
-            state = replace(self._record.state, lsn=self._read_lsn)
+            state = replace(self._record.state, lsn=self._read_lsn, unfit=unfit)
             txn.submit([self._record.guard(), self._record.saving(state)])
         self._record.state = state
         self._saved_at = time.monotonic()
         self._stream.acknowledge(state.lsn)
 
-    def _write(self, txn: Transaction, chunk: _Chunk) -> None:
+    def _write(self, txn: Transaction, chunk: _Chunk, unfit: UnfitTables) -> None:
         if chunk.changes:
-            writing.apply_changes(txn, self._record.database, chunk.changes)
+            writing.apply_changes(txn, self._record.database, chunk.changes, unfit)
 
     def _is_within_transaction(self, until_lsn: int) -> bool:
         return self._begin is not None and self._begin.commit_lsn < until_lsn

@@ -36,4 +36,5 @@ def move_facts(summary: Summary) -> MoveFacts:
         slot_bytes=slot.retained_bytes if slot else None,
         slot_room_bytes=slot.room_bytes if slot else None,
         way_back_lag_s=status.lag_s(progress) if phase == Phase.MOVED else None,
+        unfit_rows=status.unfit_counts(summary.state),
     )

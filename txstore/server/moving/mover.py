@@ -37,14 +37,15 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading, schema, way_back, writing
 from txstore.server.moving.access import Access, access_change
 from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
-from txstore.server.moving.errors import FenceBlocked, MoveError, is_transient
+from txstore.server.moving.errors import FenceBlocked, MoveError, UnfitRows, is_transient
 from txstore.server.moving.follower import Follower
 from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Plan, Progress, Record, State
 from txstore.server.moving.reporter import Reporter
+from txstore.server.moving.rereading import Rereader
 from txstore.server.moving.source import catalog, fence, locks, publication, schema_watch, slots, snapshots
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.stream import ChangeStream
-from txstore.server.moving.status import MEANINGS
+from txstore.server.moving.status import MEANINGS, problems
 from txstore.server.moving.verification import Match, Verification
 from txstore.server.moving.way_back import WayBack
 
@@ -219,6 +220,7 @@ class _Attempt:
         self._verification: Verification | None = None
         self._switch = mover.switch
         self._announced: Phase | None = None
+        self._announced_problems: list[str] = []
         self._has_ended = False
 
     def run(self) -> None:
@@ -239,6 +241,7 @@ class _Attempt:
         while not self._has_ended and self._is_needed():
             phase = self._record.state.phase
             self._announce_phase()
+            self._announce_problems()
             self._tend_orders(phase)
             steps[phase]()
 
@@ -247,6 +250,14 @@ class _Attempt:
         if phase != self._announced:
             self._announced = phase
             self._say(f"{self._database}: {phase}. {MEANINGS[phase]}")
+
+    def _announce_problems(self) -> None:
+        present = problems(self._record.state, self._progress)
+        announced = self._announced_problems
+        self._announced_problems = present
+        for problem in present:
+            if problem not in announced:
+                self._say(problem)
 
     def _is_needed(self) -> bool:
         """A stand-in stays until its order is over, and until one side takes writes."""
@@ -301,6 +312,7 @@ class _Attempt:
 
     def _on_copy_progress(self) -> None:
         self._announce_phase()
+        self._announce_problems()
         if self._order(Action.ABANDON):
             raise _AbandonOrdered
 
@@ -330,6 +342,11 @@ class _Attempt:
         follower = Follower(self._record, self._control, self._stream_resources.enter_context(stream), self._plan)
         self._reporter.current_at = lambda: follower.current_at
         return follower
+
+    @cached_property
+    def _rereader(self) -> Rereader:
+        source = self._mover.source
+        return Rereader(self._record, source, self._name, self._plan.tables, self._progress, self._on_copy_progress)
 
     @cached_property
     def _stream_resources(self) -> ExitStack:
@@ -371,6 +388,7 @@ class _Attempt:
             self._approach_cutover(order)
         else:
             self._verify(self._match_store_to_source)
+            self._rereader.reread_if_due(self._follower)
             self._follower.apply_batch()
 
     def _approach_cutover(self, order: Order) -> None:
@@ -386,9 +404,16 @@ class _Attempt:
         self._progress.activity = "catching up for the cutover"
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
-        if has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
+        if has_caught_up and self._record.state.unfit:
+            self._rereader.reread(self._follower)
+            if self._record.state.unfit:
+                self._answer(order, False, _failure("cutover", self._unfit_rows(), Phase.FOLLOWING))
+        elif has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
             self._switch.paused_at = time.monotonic()
             self._enter_for(order, Phase.CUTTING_OVER)
+
+    def _unfit_rows(self) -> UnfitRows:
+        return UnfitRows("; ".join(problems(self._record.state, self._progress)))
 
     def _cut_over(self) -> None:
         order = self._order(Action.CUTOVER)
@@ -404,7 +429,7 @@ class _Attempt:
                 raise
             self._give_writes_back_to_source()
             self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
-            if not isinstance(error, FenceBlocked):
+            if not isinstance(error, FenceBlocked | UnfitRows):
                 raise
             return
         # The store is open now, so no later error may lift the fence.
@@ -422,6 +447,8 @@ class _Attempt:
         with locks.brief_waits(self._control):
             if not self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER):
                 return False
+            if record.state.unfit:
+                raise self._unfit_rows()
             schema_watch.check_schema(self._control, self._plan.fingerprints)
             sequences = catalog.read_sequences(self._control)
         writing.set_sequences(self._cluster, self._database, sequences, record.guard())
@@ -546,6 +573,7 @@ class _Attempt:
         self._progress.activity = "catching up for the verification"
         if not self._follow_until(exported.lsn, Action.VERIFY):
             return None
+        self._rereader.reread_from(snapshot)
         return snapshot, dump.now(self._cluster)
 
     def _match_source_to_store(self, resources: ExitStack) -> tuple[Connection, int]:

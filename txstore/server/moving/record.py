@@ -26,6 +26,7 @@ from txstore.protocol.requests import Statement
 from txstore.server.backups import dump
 from txstore.server.moving.access import submit
 from txstore.server.moving.changes import Table
+from txstore.server.moving.unfit import UnfitTable
 
 TIMEOUT_S = 30.0
 SILENT_AFTER_S = 6.0  # a mover reports every second
@@ -97,12 +98,13 @@ class State(msgspec.Struct):
     """The part that changes together with the rows.
 
     The store has all transactions of the source that have committed below `lsn`. During the copy, `copied_at` has the
-    LSN of each complete table's snapshot, by the table's oid.
+    LSN of each complete table's snapshot, by the table's oid. `unfit` has the rows that the store lacks nonetheless.
     """
 
     phase: Phase = Phase.PREPARING
     lsn: int = 0
     copied_at: dict[int, int] = {}
+    unfit: dict[int, UnfitTable] = {}
 
 
 class Progress(msgspec.Struct):

@@ -8,7 +8,10 @@ from typing import NamedTuple
 
 from monitoring.pages.charts import format_age, format_bytes
 from txstore.server.config.data_dir import MANAGE
+from txstore.server.moving import unfit
+from txstore.server.moving.findings import listed
 from txstore.server.moving.record import Phase, Progress, State, Summary
+from txstore.wording import counted
 
 PHASES_WITH_SLOT = (Phase.PREPARING, Phase.COPYING, Phase.FOLLOWING, Phase.CUTTING_OVER, Phase.ABANDONING)
 MEANINGS = {
@@ -23,6 +26,8 @@ MEANINGS = {
     Phase.FINISHING: "The application writes to the store, and the way back is being removed.",
     Phase.ABANDONING: "The application writes to the source, and the move is being removed.",
 }
+UNFIT_ADVICE = "the move goes on without these rows, but allows no cutover: correct or delete them at the source"
+SHOWN_UNFIT_ROWS = 20
 # These are the subcommands that a user may want next, with their purposes.
 _CHOICES = {
     Phase.FOLLOWING: (("To compare both sides", "verify"), ("To switch to the store", "cutover")),
@@ -49,10 +54,31 @@ def describe(summary: Summary) -> list[str]:
     """Returns the lines of `move status` for one move."""
     phase = summary.state.phase
     details = facts(summary)
-    if summary.progress.problem:
-        details.append(Fact("Problem", summary.progress.problem))
+    details += [Fact("Problem", problem) for problem in problems(summary.state, summary.progress)]
     details += next_commands(summary)
     return [f"{summary.database}: {phase}. {MEANINGS[phase]}", *(f"  {label}: {text}" for label, text in details)]
+
+
+def problems(state: State, progress: Progress) -> list[str]:
+    """Returns why the mover waits or has stopped, and the unfit rows. These lines can quote keys and values."""
+    return [*filter(None, [progress.problem]), *_unfit_rows(state)]
+
+
+def _unfit_rows(state: State) -> list[str]:
+    """Returns lines that name the first unfit rows and say what to do, or no line if there are none."""
+    lines = unfit.descriptions(state.unfit)
+    if len(lines) > SHOWN_UNFIT_ROWS:
+        lines[SHOWN_UNFIT_ROWS:] = [f"the source has {unfit_counts(state)}"]
+    return [*lines, UNFIT_ADVICE] if lines else []
+
+
+def unfit_counts(state: State) -> str:
+    """Returns how many unfit rows each table has, without a key or a value, or "" if there are none."""
+    counts = []
+    for entry in state.unfit.values():
+        count = f"over {unfit.MAX_ROWS} unfit rows" if entry.is_suspended else counted(len(entry.rows), "unfit row")
+        counts.append(f"{count} in {entry.name}")
+    return listed(counts)
 
 
 def one_line_progress(state: State, progress: Progress) -> str:
@@ -66,7 +92,7 @@ def one_line_progress(state: State, progress: Progress) -> str:
         parts.append(f"the source is {_age(progress.lag_s)} behind")
     if state.phase in (Phase.COPYING, Phase.FOLLOWING):
         parts.append(f"the slot keeps {format_bytes(progress.slot_bytes)}")
-    parts += filter(None, [progress.activity, progress.problem])
+    parts += filter(None, [unfit_counts(state), progress.activity, progress.problem])
     return f"{state.phase}: {'; '.join(parts)}" if parts else str(state.phase)
 
 
@@ -92,7 +118,9 @@ def next_commands(summary: Summary) -> list[Fact]:
     """Returns the commands that lead on, with their purposes. There are none while the user only has to wait."""
     phase = summary.state.phase
     database = f"--database {shlex.quote(summary.database)}"
-    choices = _CHOICES.get(phase, ())
+    choices: tuple[tuple[str, str], ...] = _CHOICES.get(phase, ())
+    if summary.state.unfit:
+        choices = tuple(choice for choice in choices if choice[1] != "cutover")
     commands = []
     if not summary.progress.is_alive and phase != Phase.RETURNED:
         commands.append(Fact("To resume", f"{MANAGE} move start {shlex.quote(summary.identity.source)} {database}"))

@@ -8,31 +8,37 @@ have replaced, and then inserts the last version of each new row.
 row, so no statement leaves a duplicate, even if rows exchange their values. The store enforces no deferrable index
 here.
 
-All functions raise a StoreError if the store does not answer, or if the guard fails. They raise MoveError for a row
-that the store cannot hold.
+All functions raise a StoreError if the store does not answer, or if the guard fails. They leave out a row that the
+store cannot hold, and note it as unfit (unfit.py).
 """
 
 from __future__ import annotations
 
+import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import groupby
 from typing import NamedTuple
+from uuid import uuid4
 
 import msgspec
 from msgspec.structs import replace
 
 from txstore.client import Cluster, Transaction
 from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
-from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
+from txstore.errors import ExpectationFailed, NotSupported, StoreError, TooLarge, TxnOutcome
 from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES, AddedRows, KeptValues, RemovedRows, Texts
-from txstore.protocol.requests import Result, Statement, Value
+from txstore.protocol.requests import Request, Result, Statement, Value
 from txstore.server.moving.access import mover_statement, submit
 from txstore.server.moving.changes import Change, Row, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import Diverged, MoveError, is_transient
+from txstore.server.moving.errors import Diverged, MoveError, is_outage, is_transient
+from txstore.server.moving.unfit import UnfitTable, UnfitTables, identity_of, is_caused_by_row, is_conflict
 
 TIMEOUT_S = 120.0
+RETRY_S = 1.0
+MAX_DOUBT_S = 1_800.0  # the nodes forget an idempotency key after twice this time (`outcomes_kept_ms`)
 REFRESH_TIMEOUT_S = 6 * 3_600.0  # no transaction may take longer
 BATCH_CHANGES = 1_000  # a shard looks up this many keys at once, and a request may have this many statements
 BATCHES_IN_FLIGHT = 3  # of one table; a worker converts one while the shards write another and commit a third
@@ -41,16 +47,16 @@ MAX_CLEARED_TABLES = 100  # by one request
 SEQUENCES_PER_STATEMENT = 200
 _SAVEPOINT = "moving"
 _SIZE_ERRORS = (TooLarge.sqlstate, "53200")  # the latter is out_of_memory
-_VALUE_ERRORS = ("0A", "22", "P0")  # the SQLSTATE classes of unsupported features, bad data and raised exceptions
 
 
 # -- following
 
 
-def apply_changes(txn: Transaction, database: str, changes: list[Change | Truncate]) -> None:
+def apply_changes(txn: Transaction, database: str, changes: list[Change | Truncate], unfit: UnfitTables) -> None:
     """Writes the changes as if one followed the other. One transaction may call this many times.
 
-    Raises Diverged if a changed row is missing, or a new one is a duplicate. A rollback must follow any error.
+    It updates `unfit`, which the transaction must save. Raises Diverged if a changed row is missing. A rollback must
+    follow any error.
     """
     truncated: dict[Table, None] = {}
     by_table: dict[Table, list[Change]] = {}
@@ -61,10 +67,11 @@ def apply_changes(txn: Transaction, database: str, changes: list[Change | Trunca
         for table in change.tables:
             truncated[table] = None
             by_table.pop(table, None)
+            unfit.pop(table.oid, None)
     _clear(txn.submit, database, list(truncated))
     ordered = [change for table_changes in by_table.values() for change in table_changes]
     for batch in _batches(ordered, _size_of_change, BATCH_CHANGES):
-        _apply_batch(txn, database, batch)
+        _apply_batch(txn, database, batch, unfit)
 
 
 def _parts_of(change: Change) -> list[Change]:
@@ -75,26 +82,67 @@ def _parts_of(change: Change) -> list[Change]:
     return [Change(table, old, None), Change(table, None, old | new)]
 
 
-def _apply_batch(txn: Transaction, database: str, changes: list[Change]) -> None:
-    """Writes changes that are grouped by table, or else their two halves if they are too large.
+def _apply_batch(txn: Transaction, database: str, changes: list[Change], unfit: UnfitTables) -> None:
+    """Writes changes that are grouped by table, or else their two halves if they are too large or have an unfit row.
 
     Only the store knows how large the replaced rows and the index entries are.
     """
+    if unfit:
+        sifted = [unfit[each.table.oid].sift(each) if each.table.oid in unfit else each for each in changes]
+        changes = [change for change in sifted if change is not None]
+    if not changes:
+        return
     effects = [_NetEffect(table, of_table) for table, of_table in groupby(changes, lambda change: change.table)]
     txn.savepoint(_SAVEPOINT)
     try:
         txn.submit([effect.statement(database) for effect in effects])
+    except ExpectationFailed as error:
+        raise _divergence(effects[max(0, error.info.statement)].table, error) from error
     except StoreError as error:
-        table = effects[max(0, error.info.statement)].table
-        if isinstance(error, ExpectationFailed | ConstraintViolation):
-            raise _divergence(table, error) from error
-        if len(changes) == 1 or error.info.sqlstate not in _SIZE_ERRORS:
-            _refuse_bad_row(table, error)
+        if len(changes) > 1 and _may_pass_in_halves(error):
+            txn.rollback_to(_SAVEPOINT)
+            middle = len(changes) // 2
+            _apply_batch(txn, database, changes[:middle], unfit)
+            _apply_batch(txn, database, changes[middle:], unfit)
+        elif changes[0].new is not None and is_caused_by_row(error):
+            txn.rollback_to(_SAVEPOINT)
+            _leave_out(txn, database, changes[0], error, unfit)
+        else:
             raise
-        txn.rollback_to(_SAVEPOINT)
-        middle = len(changes) // 2
-        _apply_batch(txn, database, changes[:middle])
-        _apply_batch(txn, database, changes[middle:])
+
+
+def _leave_out(txn: Transaction, database: str, change: Change, error: StoreError, unfit: UnfitTables) -> None:
+    """Notes the new row of a change as unfit, and removes the rows that it replaces or whose identity it shares."""
+    table, old, new = change
+    row = (old or {}) | (new or {})
+    _apply_batch(txn, database, [] if old is None else [Change(table, old, None)], unfit)
+    if _may_have_twin(table, error):
+        txn.savepoint(_SAVEPOINT)
+        if not _remove_if_stored(txn.submit, database, table, row):
+            txn.rollback_to(_SAVEPOINT)
+    entry = unfit.setdefault(table.oid, UnfitTable(str(table)))
+    entry.add(table, row, error)
+    entry.is_changed |= is_conflict(error)  # perhaps only the store had the twin
+
+
+def _may_pass_in_halves(error: StoreError) -> bool:
+    return is_caused_by_row(error) or error.info.sqlstate in _SIZE_ERRORS
+
+
+def _may_have_twin(table: Table, error: StoreError) -> bool:
+    """Returns whether the store may have a row with the identity of a refused one, as a damaged index allows."""
+    return bool(table.key) or is_conflict(error)
+
+
+def _remove_if_stored(run: Callable[[list[Statement]], object], database: str, table: Table, row: Row) -> bool:
+    """Removes the row with the same identity. Returns False if the statement has failed because there is none."""
+    try:
+        run([_NetEffect(table, [Change(table, identity_of(table, row), None)]).statement(database)])
+    except StoreError as error:
+        if isinstance(error, ExpectationFailed) or is_caused_by_row(error):
+            return False
+        raise
+    return True
 
 
 class _NewRow(NamedTuple):
@@ -135,7 +183,8 @@ class _NetEffect:
         for same_rows in self._added.values():
             for values, origin in same_rows:
                 if lacking := [place for place, name in enumerate(columns) if name not in values]:
-                    assert origin is not None, "only an update may lack columns"
+                    if origin is None:
+                        raise NotSupported("it was unfit under its previous key, and will be read again")
                     added.kept.append(KeptValues(len(added.rows), origin, lacking))
                 added.rows.append([values.get(name) for name in columns])
         removed = RemovedRows(self._identifying, self._removed, has_key=bool(self.table.key))
@@ -151,41 +200,115 @@ def load_rows(
     table: Table,
     rows: Iterable[list[str | None]],
     guard: Statement,
-    progress: Callable[[int], object],
+    progress: Callable[[int, str], object],
+    unfit: UnfitTable,
 ) -> int:
-    """Inserts rows that have the values of `table.columns`, in many transactions. Returns their number.
+    """Inserts rows that have the values of `table.columns`, in many transactions. Returns the number of those read.
 
-    It calls `progress` in the caller's thread, with the number of rows that are committed so far. Before it raises an
-    error, it waits for the batches in flight. Raises Diverged if the table has one of the rows already.
+    It waits out an outage of the store. It adds the refused rows to `unfit`, and stops when that is suspended.
+
+    It calls `progress` in the caller's thread, at least once a second while it waits, with the number of rows that are
+    done and with the present outage, or "". Before it raises an error, it waits for the requests in flight.
     """
+    loader = _Loader(cluster, database, table, guard, unfit)
     count = 0
     in_flight: deque[Future[int]] = deque()
+
+    def await_oldest() -> None:
+        nonlocal count
+        while wait([in_flight[0]], RETRY_S).not_done:
+            progress(count, loader.outage)
+        count += in_flight.popleft().result()
+        progress(count, loader.outage)
+
     with ThreadPoolExecutor(BATCHES_IN_FLIGHT, "load rows") as threads:
-        for batch in _batches(rows, _size_of, BATCH_ROWS):
-            if len(in_flight) == BATCHES_IN_FLIGHT:
-                count += in_flight.popleft().result()
-                progress(count)
-            in_flight.append(threads.submit(_load_batch, cluster, database, table, list(batch), guard))
-        for loading in in_flight:
-            count += loading.result()
-            progress(count)
+        try:
+            for batch in _batches(rows, _size_of, BATCH_ROWS):
+                if len(in_flight) == BATCHES_IN_FLIGHT:
+                    await_oldest()
+                if unfit.is_suspended:
+                    break
+                in_flight.append(threads.submit(loader.load, list(batch)))
+            while in_flight:
+                await_oldest()
+            in_flight.append(threads.submit(loader.remove_twins))
+            await_oldest()
+        finally:
+            loader.is_stopped.set()
     return count
 
 
-def _load_batch(cluster: Cluster, database: str, table: Table, rows: list[Texts], guard: Statement) -> int:
-    """Commits the rows, or their two halves if they are too large with their index entries. Returns their number."""
-    try:
-        _commit(cluster, guard, [_move_statement(database, table, None, AddedRows(table.columns, rows))])
-    except ConstraintViolation as error:
-        raise _divergence(table, error) from error
-    except StoreError as error:
-        if len(rows) == 1 or error.info.sqlstate not in _SIZE_ERRORS:
-            _refuse_bad_row(table, error)
-            raise
-        middle = len(rows) // 2
-        _load_batch(cluster, database, table, rows[:middle], guard)
-        _load_batch(cluster, database, table, rows[middle:], guard)
-    return len(rows)
+class _Loader:
+    """Commits the batches of one table, for several threads. `outage` says why the store does not take one."""
+
+    def __init__(self, cluster: Cluster, database: str, table: Table, guard: Statement, unfit: UnfitTable) -> None:
+        self.outage = ""
+        self.is_stopped = threading.Event()
+        self._cluster = cluster
+        self._database = database
+        self._table = table
+        self._guard = guard
+        self._unfit = unfit
+        self._possible_twins: list[Row] = []
+
+    def load(self, rows: list[Texts]) -> int:
+        """Commits the rows, or their two halves if they are too large or one is unfit. Returns their number."""
+        table = self._table
+        count = len(rows)
+        if self._unfit.rows:
+            rows = [values for values in rows if not self._unfit.has(table, self._row(values))]
+        if not rows or self._unfit.is_suspended or self.is_stopped.is_set():
+            return count
+        try:
+            self._commit([_move_statement(self._database, table, None, AddedRows(table.columns, rows))])
+        except StoreError as error:
+            if len(rows) > 1 and _may_pass_in_halves(error):
+                middle = len(rows) // 2
+                self.load(rows[:middle])
+                self.load(rows[middle:])
+            elif is_caused_by_row(error):
+                self._leave_out(self._row(rows[0]), error)
+            else:
+                raise
+        return count
+
+    def remove_twins(self) -> int:
+        """Removes the rows that have the identity of an unfit one, when all batches are done. It adds 0 rows.
+
+        This takes a failed guard for a missing row, so the caller's next guard must notice that.
+        """
+        for row in () if self._unfit.is_suspended else self._possible_twins:
+            _remove_if_stored(self._commit, self._database, self._table, row)
+        return 0
+
+    def _row(self, values: Texts) -> Row:
+        return dict(zip(self._table.columns, values, strict=True))
+
+    def _leave_out(self, row: Row, error: StoreError) -> None:
+        self._unfit.add(self._table, row, error)
+        if _may_have_twin(self._table, error):
+            self._possible_twins.append(identity_of(self._table, row))
+
+    def _commit(self, statements: list[Statement]) -> None:
+        """Repeats the request under one idempotency key until its outcome is known, so it happens at most once."""
+        request = Request([self._guard, *statements], round(TIMEOUT_S * 1000), key=str(uuid4()))
+        doubt_ends_at = float("inf")
+        while True:
+            sent_at = time.time()  # the monotonic clock stands still while the host sleeps
+            try:
+                self._cluster.submit(request)
+            except StoreError as error:
+                if not is_outage(error):
+                    self.outage = ""
+                    raise
+                if error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
+                    doubt_ends_at = min(doubt_ends_at, sent_at + MAX_DOUBT_S)
+                self.outage = f"{error}; trying again"
+                if self.is_stopped.wait(RETRY_S) or time.time() > doubt_ends_at:
+                    raise
+            else:
+                self.outage = ""
+                return
 
 
 def empty_table(cluster: Cluster, database: str, table: Table, guard: Statement) -> None:
@@ -202,7 +325,8 @@ def _clear(run: Callable[[list[Statement]], list[Result]], database: str, tables
         names = [_name_in_catalog(table) for table in tables[start : start + MAX_CLEARED_TABLES]]
         while names:
             results = run([_statement(database, CLEAR_ROWS + name, [CLEARED_ROWS]) for name in names])
-            names = [name for name, result in zip(names, results, strict=True) if result.row_count]
+            if results:  # they are lost if the gateway has failed after the commit
+                names = [name for name, result in zip(names, results, strict=True) if result.row_count]
 
 
 # -- cutting over
@@ -281,13 +405,3 @@ def _divergence(table: Table, error: StoreError) -> Diverged:
         f"the store's copy of {table} does not fit the source's rows: {error.info.message}. This change was not "
         "applied. Run `txstore move abandon`, and start again"
     )
-
-
-def _refuse_bad_row(table: Table, error: StoreError) -> None:
-    """Raises MoveError if the values of a row have caused the error, so that another attempt cannot help."""
-    is_bad_value = isinstance(error, BadRequest) and error.info.sqlstate.startswith(_VALUE_ERRORS)
-    if is_bad_value or error.info.sqlstate == TooLarge.sqlstate:
-        raise MoveError(
-            f"the store cannot hold a row of {table}: {error.info.message}. The row was not written. Correct it at the "
-            "source, run `txstore move abandon`, and start again"
-        ) from error
