@@ -182,6 +182,8 @@ def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
     kind = _object_of(type, node)
     if type in _PRIVILEGE_NODES:
         return Syntax(CommandKind.DDL, command_name(words), is_supported_ddl=True, changes_privileges=True)
+    if type == "AlterRoleSetStmt" and "role" in node and "database" in node:  # the database's entry keeps these
+        return Syntax(CommandKind.DDL, "ALTER ROLE", is_supported_ddl=True)
     if kind == "ROLE" and type != "CommentStmt":
         return Syntax(CommandKind.UTILITY, f"{verb} ROLE")
     tag = f"{verb} {kind}" if kind else command_name(words)

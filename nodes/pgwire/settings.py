@@ -21,8 +21,11 @@ from txstore.protocol import ids, temporary, zones
 from txstore.protocol.database_commands import resolve_search_path, schemas_in
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.requests import (
+    CONTEXT_SETTINGS,
+    LOCALE_SETTINGS,
     MAX_STALENESS_MS,
     MAX_TIMEOUT_MS,
+    SEARCH_CONFIGURATION,
     TRIGRAM_THRESHOLDS,
     DatabaseInfo,
     Isolation,
@@ -69,7 +72,7 @@ _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "in
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
 # These values of TimeZone, DateStyle and IntervalStyle travel as "", which stands for the default.
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
-_WITHOUT_SESSION = ("search_path", "timezone", "datestyle")  # these also apply to REST and to loads
+_WITHOUT_SESSION = ("search_path", "timezone", "datestyle", *CONTEXT_SETTINGS)  # these also apply to REST and to loads
 _DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
 _DATE_ORDERS = {
     "ymd": "YMD", **dict.fromkeys(("dmy", "euro", "european"), "DMY"),
@@ -125,6 +128,20 @@ def _fraction(text: str) -> str:
     return repr(float(text)).removesuffix(".0")
 
 
+def _locale_name(text: str) -> str:
+    """Validates the form of a locale's name. Only the embedded PostgreSQL can tell whether its host has the locale."""
+    if not re.fullmatch(r"[\w.@-]+", text, re.ASCII):
+        raise ValueError(text)
+    return text
+
+
+def _search_configuration(text: str) -> str:
+    """Validates the form of the name of a text search configuration, which may have a schema."""
+    if not re.fullmatch(r'(\w+|("[^"]+")+)(\.(\w+|("[^"]+")+))?', text):
+        raise ValueError(text)
+    return text
+
+
 def _date_style(text: str, current: str) -> str:
     """Returns the DateStyle that results if a client sets `text` while the style is `current`.
 
@@ -173,6 +190,8 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     **tuning.SETTINGS,
     **{name: (value, boolean) for name, value in _NO_OP_SETTINGS.items()},
     **{name: (value, _fraction) for name, value in TRIGRAM_THRESHOLDS.items()},
+    **dict.fromkeys(LOCALE_SETTINGS, ("C", _locale_name)),
+    SEARCH_CONFIGURATION: (CONTEXT_SETTINGS[SEARCH_CONFIGURATION], _search_configuration),
     **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
     "client_min_messages": ("notice", one_of(_LEVELS)),
     "default_table_access_method": _fixed_value("heap", "heap"),
@@ -249,7 +268,7 @@ class SessionSettings:
         self.times = TimeSettings(*["" if style in _DEFAULT_TIMES else style for style in styles])
         self.context = StatementContext(
             role="" if self["role"] == "none" else self["role"],
-            thresholds=tuple([(name, self[name]) for name in TRIGRAM_THRESHOLDS if name in self._values]),
+            settings=tuple([(name, self[name]) for name in CONTEXT_SETTINGS if name in self._values]),
             checks_bodies=self["check_function_bodies"] == "on",
             database=self._database.name,
             namespace=self._database.namespace,
@@ -394,11 +413,12 @@ class SessionSettings:
 
 def without_session(
     stored: tuple[tuple[str, str], ...], own: tuple[tuple[str, str], ...], role: str
-) -> tuple[tuple[str, ...], TimeSettings]:
-    """Returns the search path and the times of a statement without a session (`Statement.settings`).
+) -> tuple[StatementContext, TimeSettings]:
+    """Returns a context with the search path and the settings, and the times, of a statement without a session.
 
     `stored` are the settings of its database, of which invalid ones are left out, as in a session. DateStyle gives only
-    the order of day and month, and IntervalStyle nothing, so that results keep the forms that programs parse.
+    the order of day and month, and IntervalStyle nothing, so that results keep the forms that programs parse. `own` is
+    `Statement.settings`.
     """
     settings = SessionSettings(role, 0)
     settings.set_initial("search_path", "public")
@@ -410,7 +430,7 @@ def without_session(
         if name in _WITHOUT_SESSION:
             settings.set_initial(name, value)
     settings.set_initial("datestyle", "ISO")
-    return settings.context.search_path, settings.times
+    return settings.context, settings.times
 
 
 def is_custom(name: str) -> bool:

@@ -12,7 +12,7 @@ from msgspec.structs import asdict, replace
 
 from nodes.sql.schema import BIGINT, ColumnDef, DatabaseDef, EntryKind, Locale, TableDef, literal, quote
 from txstore.errors import BadRequest
-from txstore.protocol.database_commands import schemas_in, set_locale_sql
+from txstore.protocol.database_commands import set_locale_sql, setting_clause
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, marker_name
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
 from txstore.protocol.restoring import restore_of
@@ -52,9 +52,10 @@ def _statements(name: str, detail: DatabaseDef) -> list[str]:
     statements.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
     if detail.reads_committed:
         statements[-1] += " READ_COMMITTED true"
-    for setting, text in detail.settings:
-        values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
-        statements.append(f"ALTER {target} SET {quote(setting)} TO {', '.join(map(literal, values))}")
+    statements += [f"ALTER {target} {setting_clause(setting, text)}" for setting, text in detail.settings]
+    # A restore takes the role's id in place of its name, which may change.
+    for role, setting, text in detail.role_settings:
+        statements.append(f'ALTER ROLE "{role}" IN {target} {setting_clause(setting, text)}')
     return statements + ([f"COMMENT ON {target} IS {literal(detail.comment)}"] if detail.comment else [])
 
 
@@ -128,6 +129,15 @@ def database_info(lookup: Callable[[str], TableDef | None], entry: TableDef) -> 
     """Returns what a session must know of its database."""
     detail = database_def(entry)
     settings = session_defaults(lookup, entry)
+    by_role = settings_by_role(detail)
     return DatabaseInfo(
-        entry.short_name, detail.namespace, detail.allows_connections, settings, detail.access, detail.move
+        entry.short_name, detail.namespace, detail.allows_connections, settings, detail.access, detail.move, by_role
     )
+
+
+def settings_by_role(detail: DatabaseDef) -> dict[int, dict[str, str]]:
+    """Returns the defaults from ALTER ROLE … IN DATABASE by the roles' ids, which include those of dropped roles."""
+    by_role: dict[int, dict[str, str]] = {}
+    for role, name, value in detail.role_settings:
+        by_role.setdefault(role, {})[name] = value
+    return by_role

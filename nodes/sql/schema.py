@@ -279,6 +279,7 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     reads_committed: bool = False  # READ COMMITTED is the default of its SQL sessions, as in all databases since 0.5.0
     access: DatabaseAccess = DatabaseAccess.OPEN
     move: str = ""
+    role_settings: tuple[tuple[int, str, str], ...] = ()  # from ALTER ROLE … IN DATABASE: a role's id, name and value
 
 
 class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="materialized view"):

@@ -1,4 +1,4 @@
-"""Parses the statements about databases: CREATE, ALTER, DROP and COMMENT ON DATABASE.
+"""Parses the statements about databases: CREATE, ALTER, DROP and COMMENT ON DATABASE, and ALTER ROLE … IN DATABASE.
 
 The embedded PostgreSQL tries out other schema changes. It cannot try these, because they have no rollback, and because
 its databases are not those of the store.
@@ -10,7 +10,7 @@ sessions.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from itertools import islice
 
@@ -33,7 +33,7 @@ class DatabaseAction(StrEnum):
 ACCESS_OPTION = "txstore_access"
 MOVE_OPTION = "txstore_move"
 
-_HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
+_HEAD = re.compile(r"((create|drop|alter|comment on) database|alter (role|user) .+ in database)( |$)", re.S)
 # In SET and SHOW, these phrases stand for the names of settings.
 SETTING_ALIASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
@@ -49,7 +49,8 @@ class DatabaseCommand:
     """A parsed statement about the database `name`.
 
     `options` are those of CREATE, ALTER or DROP. `value` is the new name for RENAME, the text for COMMENT, or the value
-    of the `setting` for SET. A value of None resets the setting, or all settings if that is "".
+    of the `setting` for SET. A value of None resets the setting, or all settings if that is "". With a `role`,
+    SET concerns only the sessions of that role.
     """
 
     action: DatabaseAction
@@ -57,10 +58,11 @@ class DatabaseCommand:
     options: dict[str, str] = field(default_factory=dict)
     setting: str = ""
     value: str | None = None
+    role: str = ""
 
 
 def is_database_command(sql: str) -> bool:
-    return _HEAD.match(" ".join([token.text for token in islice(lexer.scan(sql), 3)])) is not None
+    return _HEAD.match(" ".join([token.text for token in islice(lexer.scan(sql), 5)])) is not None
 
 
 def parse(sql: str) -> DatabaseCommand:
@@ -89,6 +91,13 @@ def setting_text(name: str, values: list[str]) -> str:
             for schema in values
         ]
     return ", ".join(values)
+
+
+def setting_clause(name: str, text: str) -> str:
+    """Returns the SET clause of ALTER DATABASE that gives the setting `name` this text."""
+    values = (schemas_in(text) or [""]) if name == "search_path" else [text]
+    constants = ["'" + value.replace("'", "''") + "'" for value in values]
+    return 'SET "' + name.replace('"', '""') + '" TO ' + ", ".join(constants)
 
 
 def schemas_in(search_path: str) -> list[str]:
@@ -122,6 +131,13 @@ class _Parser:
             name = self._name()
             self._expect("is")
             return DatabaseCommand(DatabaseAction.COMMENT, name, value="" if self._take("null") else self._value())
+        if self._take("alter role", "alter user"):
+            role = self._name()
+            self._expect("in database")
+            command = self._alter(self._name())
+            if command.action != DatabaseAction.SET:
+                raise self._syntax_error()
+            return replace(command, role=role)
         self._expect("alter database")
         return self._alter(self._name())
 

@@ -118,7 +118,7 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     namespace: str = ""  # set by SQL sessions, so that they never reach a new database with the same name
     search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
     checks_bodies: bool = True  # the setting check_function_bodies
-    thresholds: tuple[tuple[str, str], ...] = ()  # those of TRIGRAM_THRESHOLDS that the session has changed
+    settings: tuple[tuple[str, str], ...] = ()  # those of CONTEXT_SETTINGS that the session has changed
     temp_schema: str = ""  # that of the SQL session, which is also on the search path (temporary.py)
     refilled: str = ""  # the statement may write the materialized view with this SQL name
     role: str = ""  # as after SET ROLE
@@ -134,6 +134,19 @@ TRIGRAM_THRESHOLDS = {  # the settings of pg_trgm, with their defaults
     "pg_trgm.word_similarity_threshold": "0.6",
     "pg_trgm.strict_word_similarity_threshold": "0.5",
 }
+LOCALE_SETTINGS = ("lc_monetary", "lc_numeric", "lc_time")
+SEARCH_CONFIGURATION = "default_text_search_config"
+# Only functions and operators of the embedded PostgreSQL read these settings, which have these defaults.
+CONTEXT_SETTINGS = {
+    **TRIGRAM_THRESHOLDS,
+    **dict.fromkeys(LOCALE_SETTINGS, "C"),
+    SEARCH_CONFIGURATION: "pg_catalog.english",
+}
+
+
+def writes_dollars(lc_monetary: str) -> bool:
+    """Returns whether the type money has the same texts under this locale as under C, in which the store keeps them."""
+    return lc_monetary.partition(".")[0] in ("C", "POSIX", "en_US")
 
 
 class RandomSeed(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -461,7 +474,8 @@ class DatabaseAccess(StrEnum):
 class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):
     """Describes a database. `settings` are the defaults of its SQL sessions. namespaces.py explains the `namespace`.
 
-    Until its `access` is OPEN, `move` is the name of the move that has created it.
+    Until its `access` is OPEN, `move` is the name of the move that has created it. `role_settings` has the defaults
+    from ALTER ROLE … IN DATABASE, by the roles' ids.
     """
 
     name: str = DEFAULT_DATABASE
@@ -470,6 +484,7 @@ class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):
     settings: dict[str, str] = {}
     access: DatabaseAccess = DatabaseAccess.OPEN
     move: str = ""
+    role_settings: dict[int, dict[str, str]] = {}
 
 
 class ShardInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -102,15 +102,16 @@ class Authorizer:
         return lowest_level
 
     def _assign_settings(self, statement: Statement, own: tuple[tuple[str, str], ...]) -> None:
-        """Gives the statement the search path and the times of its database, with its `own` settings over them."""
+        """Gives the statement the settings of its database, with its `own` ones over them."""
         context = statement.context
         resolved = self._settings.get((context, own))
         if resolved is None:
             if len(self._settings) > MAX_CONTEXTS:
                 self._settings = {}
             stored = database_def(require_database(self._catalog.table, context.database)).settings
-            path, times = without_session(stored, own, self.role_name(context.role_id))
-            resolved = self._settings[context, own] = replace(context, search_path=path), times
+            usual, times = without_session(stored, own, self.role_name(context.role_id))
+            resolved = replace(context, search_path=usual.search_path, settings=usual.settings), times
+            self._settings[context, own] = resolved
         statement.context, statement.times = resolved
 
     def held_roles(self, user: int, context: StatementContext) -> frozenset[int]:

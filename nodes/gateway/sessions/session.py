@@ -43,6 +43,7 @@ from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
+from txstore.protocol.roles import FIRST_USER
 
 # A longer message ends the connection. This is twice the store's limit, so that a row which is only somewhat too big
 # gets an ordinary error instead.
@@ -91,12 +92,13 @@ class SqlSession:
         self._drain_reason = ""  # see `terminate_when_idle`
 
     def start(self, database: DatabaseInfo, settings: dict[str, str]) -> None:
-        """Applies the defaults of the database and of the user, and then the client's `settings`.
+        """Applies the defaults of the database, of the user and of the user there, and then the client's `settings`.
 
         As in PostgreSQL, a stored default that is not valid only causes a warning.
         """
         account = self.user.account
-        for name, value in [*database.settings.items(), *account.settings]:
+        in_database = database.role_settings.get(FIRST_USER + account.id, {})
+        for name, value in [*database.settings.items(), *account.settings, *in_database.items()]:
             try:
                 self.settings.set_initial(name, value)
             except StoreError as error:
@@ -313,7 +315,7 @@ class SqlSession:
         params: Params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)
-        elif command.kind == CommandKind.DDL and command.tag.endswith(" DATABASE"):
+        elif command.kind == CommandKind.DDL and command.tag.endswith((" DATABASE", " ROLE")):
             in_store = partial(self.runner.run, command, params, portal.is_autocommit)
             rows = await databases.run(self.transactions, command, in_store, self.warn)
         else:

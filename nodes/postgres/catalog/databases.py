@@ -19,7 +19,7 @@ import xxhash
 from nodes.core.engine import Evaluator
 from nodes.postgres.client.connection import FIRST_USER_ID, quote_literal
 from nodes.sql.catalog import Catalog
-from nodes.sql.databases import all_databases, database_def, require_database
+from nodes.sql.databases import all_databases, database_def, require_database, settings_by_role
 from nodes.sql.ddl.scripts import with_loadable_script
 from nodes.sql.past_privileges import Reader, past_catalog
 from nodes.sql.privileges import Roles
@@ -254,5 +254,9 @@ def _row(entry: TableDef, current: str, roles: Roles) -> dict[str, Any]:
         "datdba": privileges.owner,
         "acl": msgspec.to_builtins(privileges.acl),
         "comment": detail.comment or None,
-        "settings": [f"{name}={value}" for name, value in detail.settings] or None,
+        "settings": {
+            str(role): [f"{name}={value}" for name, value in values.items()]
+            for role, values in {0: dict(detail.settings), **settings_by_role(detail)}.items()
+            if values and roles.exists(role)
+        },
     }

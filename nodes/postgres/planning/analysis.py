@@ -40,6 +40,7 @@ from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
+from nodes.postgres.planning.money import refuse_foreign_money
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
@@ -162,6 +163,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         database.load(database.named(identifiers))
         plan, query = _describe_intact(database, stmt.sql, identifiers)
     refuse_physical(database, query)
+    refuse_foreign_money(database, query, identifiers)
     clock = f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
     literals = time_literals(database.connection, stmt.sql, query, f"{clock}; {set_role_sql(database)}")
     if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):

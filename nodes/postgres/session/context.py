@@ -1,6 +1,6 @@
 """Applies a statement's context and its time settings in the embedded PostgreSQL.
 
-The *context* (`StatementContext`) has the client's role, search path and thresholds for pg_trgm.
+The *context* (`StatementContext`) has the client's role, search path, and those settings that functions read.
 
 A client's text runs between `enter_sql` and `leave_sql`. Rows and definitions are loaded and read back outside of
 these, under the server's defaults, so their stored texts do not depend on a session. The exception is a schema change
@@ -13,7 +13,8 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.loader import OWN_ROLE_SQL, STORED_TIMES, time_settings_sql
 from nodes.sql.schema import literal, quote
-from txstore.protocol.requests import DEFAULT_TIMES, TRIGRAM_THRESHOLDS, TimeSettings
+from txstore.protocol import lexer
+from txstore.protocol.requests import CONTEXT_SETTINGS, DEFAULT_TIMES, SEARCH_CONFIGURATION, TimeSettings
 
 _SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")
 
@@ -30,8 +31,21 @@ def _settings(database: EmbeddedDatabase) -> dict[str, str]:
     ]
     if path != ["public"]:
         settings["search_path"] = ", ".join(map(quote, path)) or "''"
-    settings |= {name: literal(value) for name, value in database.context.thresholds if name in TRIGRAM_THRESHOLDS}
+    for name, value in database.context.settings:
+        if name in CONTEXT_SETTINGS and not (name == SEARCH_CONFIGURATION and _is_awaited(database, value)):
+            settings[name] = literal(value)
     return settings
+
+
+def _is_awaited(database: EmbeddedDatabase, configuration: str) -> bool:
+    """Returns whether a schema change runs before this text search configuration of a user exists.
+
+    A dump sets the defaults of its database first, and PostgreSQL would refuse this one for every statement.
+    """
+    *schema, name = [lexer.name(token.text) for token in lexer.tokenize(configuration)]
+    return (
+        database.is_changing and schema[:1] not in ([], ["pg_catalog"]) and not database.entries.with_short_name(name)
+    )
 
 
 def _refill_sql(database: EmbeddedDatabase) -> str:

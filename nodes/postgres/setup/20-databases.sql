@@ -11,8 +11,9 @@ CREATE OR REPLACE FUNCTION pg_catalog.shobj_description(oid, name) RETURNS text 
     RETURN (SELECT facts ->> 'comment' FROM txstore_databases WHERE $2 = 'pg_database' AND facts ->> 'oid' = $1::text);
 
 ALTER TABLE pg_db_role_setting RENAME TO txstore_real_pg_db_role_setting;
-CREATE VIEW pg_catalog.pg_db_role_setting AS SELECT oid AS setdatabase, 0::oid AS setrole, settings AS setconfig
-    FROM txstore_databases, jsonb_to_record(facts) AS d (oid oid, settings text[]) WHERE settings IS NOT NULL;
+CREATE VIEW pg_catalog.pg_db_role_setting AS
+    SELECT oid AS setdatabase, key::oid AS setrole, ARRAY(SELECT jsonb_array_elements_text(value)) AS setconfig
+    FROM txstore_databases, jsonb_to_record(facts) AS d (oid oid, settings jsonb), jsonb_each(settings);
 ALTER TABLE pg_shdescription RENAME TO txstore_real_pg_shdescription;
 CREATE VIEW pg_catalog.pg_shdescription AS SELECT oid AS objoid, 'pg_database'::regclass::oid AS classoid, comment AS description
     FROM txstore_databases, jsonb_to_record(facts) AS d (oid oid, comment text) WHERE comment IS NOT NULL;

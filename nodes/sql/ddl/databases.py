@@ -89,6 +89,8 @@ class DatabasePlanner:
         if command.action == DatabaseAction.DROP and command.options["if exists"] and self._find(command.name) is None:
             return self._change([])
         old = self._find(command.name) or require_database(self._entries.table, command.name)
+        if command.role:
+            return self._change([database_entry(command.name, self._with_role_setting(database_def(old)), old)])
         self._require_member(old.privileges.owner, f"must be owner of database {command.name}")
         if "owner" in command.options:
             self._require_createdb("change owner of")
@@ -127,12 +129,28 @@ class DatabasePlanner:
         planned = planned_change(self._request, self._entries, put, [])
         return DdlPlan(planned, [entry.name for entry in put], needs_staging, stages_online=needs_staging)
 
+    def _with_role_setting(self, old: DatabaseDef) -> DatabaseDef:
+        """Returns the definition after ALTER ROLE … IN DATABASE. An ordinary role may change only its own settings."""
+        command = self._command
+        context = self._request.context
+        role = int(command.role) if self._request.is_restore else self._roles.named(command.role, context)
+        if role != self._role or role != context.session_role_id:
+            self._require_member(ADMIN, "permission denied to alter role")
+        # RESET has the value None, and RESET ALL names no setting.
+        kept = [
+            (id, name, text) for id, name, text in old.role_settings if id != role or command.setting not in ("", name)
+        ]
+        added = [] if command.value is None else [(role, command.setting, command.value)]
+        return replace(old, role_settings=(*kept, *added))
+
     def _altered(self, old: DatabaseDef) -> DatabaseDef:
         """Returns the definition after COMMENT, SET, RESET, or an ALTER of options."""
         command = self._command
         if command.action == DatabaseAction.COMMENT:
             return replace(old, comment=command.value or "")
         if command.action == DatabaseAction.SET:
+            if self._request.is_restore and not command.setting:  # the saved settings of the roles follow too
+                old = replace(old, role_settings=())
             # RESET has the value None, and RESET ALL names no setting.
             values = {**dict(old.settings), command.setting: command.value} if command.setting else {}
             return replace(old, settings=tuple([(name, text) for name, text in values.items() if text is not None]))

@@ -238,5 +238,4 @@ def test_a_source_with_a_linguistic_collation_has_only_differences(server: SqlSe
         report = evaluate(server, f"checked({address!r}, 'checked')")
 
     assert report["obstacles"] == []
-    assert "the collation de." in the_one(report["differences"], "by their bytes")
-    assert "Asia/Tokyo" in the_one(report["differences"], "other settings")
+    assert "collation de," in the_one(report["differences"], "ranges of texts")

@@ -15,18 +15,20 @@ from dataclasses import dataclass, field
 
 from monitoring.pages.charts import format_age, format_bytes
 from txstore.client import Cluster
-from txstore.errors import LockLost
+from txstore.errors import LockLost, StoreError
+from txstore.protocol.database_commands import setting_clause
 from txstore.protocol.namespaces import BUILT_IN
-from txstore.protocol.requests import DatabaseInfo, Statement
+from txstore.protocol.requests import LOCALE_SETTINGS, DatabaseInfo, Statement, writes_dollars
 from txstore.protocol.roles import NAME_BYTES
 from txstore.server.moving import record
-from txstore.server.moving.access import find_database, submit
+from txstore.server.moving.access import TIMEOUT_S, find_database, submit
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.queries import QueryTrial
-from txstore.server.moving.roles import RolePlan, read_roles
-from txstore.server.moving.schema import Outcome, SchemaBuilder, read_database
+from txstore.server.moving.schema import Outcome, SchemaBuilder, is_refusal, read_plans
+from txstore.server.moving.settings import SettingsPlan
 from txstore.server.moving.source import catalog, obstacles
+from txstore.server.moving.source import settings as source_settings
 from txstore.server.moving.source.address import Connection, Source, source_errors
 from txstore.server.moving.source.dump import DumpedObject, dump_schema
 
@@ -58,6 +60,14 @@ _REMEDIES = {  # by pg_dump's kinds
     "SEQUENCE": "Change it with ALTER SEQUENCE at the source, for example to NO CYCLE.",
     "COLLATION": "Use a collation of ICU instead, or install its locale on all hosts of the store.",
 }
+_LOCALE_REMEDY = (
+    "Install the locale on all hosts of the store, as with `localedef -i de_DE -f UTF-8 de_DE.UTF-8`, and restart the"
+    " nodes."
+)
+_LIBRARY_REMEDY = (
+    "Give the source and the store's hosts the same version of the C library or of ICU. Or restore the source into a"
+    " database with UTF8 and the collation that you want, and move that."
+)
 _GENERAL_REMEDY = "Change or drop that at the source. docs/reference/unsupported.md says what works instead."
 
 
@@ -75,7 +85,7 @@ class Estimate:
 
 @dataclass
 class CheckReport:
-    """The result of a check. The move can go well only without `obstacles`. `facts` say what was tried."""
+    """The result of a check. A move starts only without `obstacles`. `facts` say what was tried."""
 
     obstacles: list[Finding] = field(default_factory=list)
     differences: list[Finding] = field(default_factory=list)
@@ -101,11 +111,6 @@ class CheckReport:
         return [*lines, "", f"{verdict} Nothing was changed at the source."]
 
 
-def quick_obstacles(cluster: Cluster, conn: Connection, database: str) -> list[Finding]:
-    """Returns the obstacles to a new move into `database` that the catalogs of both sides show."""
-    return _name_obstacles(cluster, database) + obstacles.catalog_obstacles(conn)
-
-
 def _name_obstacles(cluster: Cluster, database: str) -> list[Finding]:
     other_name = "Choose another name with --database NAME."
     if database in BUILT_IN or database.startswith("txstore_"):
@@ -125,18 +130,32 @@ def check(cluster: Cluster, source: Source, database: str, show: Callable[[str],
     with source.connect() as conn:
         with source_errors():
             conn.execute("SET default_transaction_read_only = on")
-        report.obstacles += quick_obstacles(cluster, conn, database)
+        report.obstacles += _name_obstacles(cluster, database) + obstacles.catalog_obstacles(conn)
         if not obstacles.is_supported_version(conn):
             return report
-        role_plan = RolePlan(read_roles(conn), database)
+        role_plan, settings = read_plans(conn, database)
+        report.obstacles += settings.obstacles() + _money_obstacles(conn, settings)
         report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn), *role_plan.notes()]
-        object_count = _try_in_store(cluster, source, conn, role_plan.admin, report, show)
+        report.differences += settings.notes()
+        object_count = _try_in_store(cluster, source, conn, role_plan.admin, settings, report, show)
         unfit_values, unread_tables = obstacles.value_findings(conn, catalog.list_tables(conn), show)
         report.obstacles += unfit_values
         report.differences += unread_tables
         report.estimate = _estimate_copy(conn, object_count)
     _estimate_disks(cluster, report)
     return report
+
+
+def _money_obstacles(conn: Connection, settings: SettingsPlan) -> list[Finding]:
+    locales = {value for _, name, value in settings.assignments() if name == "lc_monetary"}
+    foreign = sorted(locale for locale in locales if not writes_dollars(locale))
+    if not foreign or not (users := obstacles.users_of_money(conn)):
+        return []
+    problem = (
+        f"The store reads and shows the type money only as dollars, and not under the lc_monetary {listed(foreign)}."
+        f" These objects use it: {listed(users)}."
+    )
+    return [Finding(problem, "Change them to numeric, in a session that has that lc_monetary.")]
 
 
 def _identity_notes(conn: Connection) -> list[Finding]:
@@ -150,9 +169,15 @@ def _identity_notes(conn: Connection) -> list[Finding]:
 
 
 def _try_in_store(
-    cluster: Cluster, source: Source, conn: Connection, admin: str, report: CheckReport, show: Callable[[str], None]
+    cluster: Cluster,
+    source: Source,
+    conn: Connection,
+    admin: str,
+    settings: SettingsPlan,
+    report: CheckReport,
+    show: Callable[[str], None],
 ) -> int:
-    """Tries the schema and the queries, and adds the findings to the report. Returns the number of objects."""
+    """Tries the locales, the schema and the queries, and reports the findings. Returns the number of objects."""
     show("reading the source's schema")
     try:
         objects = dump_schema(source)
@@ -162,14 +187,15 @@ def _try_in_store(
         # Missing rights are the usual cause, and the report has them already.
         report.facts.append(f"The schema and the queries were not tried, because {error}.")
         return 0
-    properties = read_database(conn)
-    with _scratch_database(cluster, properties.options, show) as scratch:
+    with _scratch_lock(cluster, show):
+        report.obstacles += _try_locales(cluster, conn, settings)
+        scratch = _private_scratch(cluster)
         outcome = SchemaBuilder(cluster, scratch, lambda _: admin, show).build(objects)
         missing = [obj for obj, _ in outcome.refused] + outcome.dependent
         queries = QueryTrial(cluster, conn, scratch.name, objects, missing)
         queries.run(show)
     report.obstacles += _schema_obstacles(outcome) + queries.obstacles
-    report.differences += properties.notes() + outcome.notes() + queries.notes
+    report.differences += outcome.notes() + queries.notes
     created = len(objects) - len(missing) - len(outcome.left_out)
     report.facts += [f"The store has accepted {created:,} of the schema's {len(objects):,} objects.", queries.summary]
     if outcome.dependent:
@@ -182,7 +208,8 @@ def _try_in_store(
 
 
 @contextmanager
-def _scratch_database(cluster: Cluster, options: str, show: Callable[[str], None]) -> Iterator[DatabaseInfo]:
+def _scratch_lock(cluster: Cluster, show: Callable[[str], None]) -> Iterator[None]:
+    """Reserves the name of the scratch database, and drops that database before and after the block."""
     lock = cluster.lock("txstore move check", LOCK_TTL_S)
     if not lock.acquire(blocking=False):
         show("waiting for another check")
@@ -191,13 +218,7 @@ def _scratch_database(cluster: Cluster, options: str, show: Callable[[str], None
     drop = Statement(f"DROP DATABASE IF EXISTS {SCRATCH_DATABASE}")
     try:
         submit(cluster, [drop])
-        submit(cluster, [Statement(f"CREATE DATABASE {SCRATCH_DATABASE} {options}")])
-        # The source's SECURITY DEFINER functions will belong to `postgres` here, so ordinary users must stay out.
-        submit(cluster, [Statement(f"REVOKE ALL ON DATABASE {SCRATCH_DATABASE} FROM PUBLIC")])
-        scratch = find_database(cluster, SCRATCH_DATABASE)
-        if scratch is None:
-            raise MoveError(f"somebody has dropped the database {SCRATCH_DATABASE}: check again")
-        yield scratch
+        yield
     finally:
         try:
             submit(cluster, [drop])
@@ -205,6 +226,47 @@ def _scratch_database(cluster: Cluster, options: str, show: Callable[[str], None
             # If another check had taken over, the statements of this one would have failed for lack of their database.
             with suppress(LockLost):
                 lock.release()
+
+
+def _try_locales(cluster: Cluster, conn: Connection, settings: SettingsPlan) -> list[Finding]:
+    """Creates the scratch database, with the source's locale if the store has it. Returns what the store lacks."""
+    findings = []
+    creation = f"CREATE DATABASE {SCRATCH_DATABASE}"
+    if error := _refusal(cluster, f"{creation} {settings.options}"):
+        findings.append(Finding(f"The store cannot have the source's collation: {error}.", _LOCALE_REMEDY))
+        submit(cluster, [Statement(f"{creation} TEMPLATE template0")])
+    else:
+        query, theirs = source_settings.sort_sample(conn)
+        ((ours,),) = cluster.in_database(SCRATCH_DATABASE).stream(query, timeout=TIMEOUT_S)
+        if ours != theirs:
+            problem = (
+                f"The store's libraries order texts or change their case as in {ours}, and the source's as in {theirs}."
+            )
+            findings.append(Finding(problem, _LIBRARY_REMEDY))
+    locales = {value: name for _, name, value in settings.assignments() if name in LOCALE_SETTINGS}
+    for value, name in locales.items():
+        if _refusal(cluster, f"ALTER DATABASE {SCRATCH_DATABASE} {setting_clause(name, value)}"):
+            findings.append(Finding(f"The store lacks the locale {value}, which {name} names.", _LOCALE_REMEDY))
+    return findings
+
+
+def _refusal(cluster: Cluster, sql: str) -> StoreError | None:
+    try:
+        submit(cluster, [Statement(sql)])
+    except StoreError as error:
+        if not is_refusal(error):
+            raise
+        return error
+    return None
+
+
+def _private_scratch(cluster: Cluster) -> DatabaseInfo:
+    """Keeps ordinary users out, because the source's SECURITY DEFINER functions will belong to `postgres` there."""
+    submit(cluster, [Statement(f"REVOKE ALL ON DATABASE {SCRATCH_DATABASE} FROM PUBLIC")])
+    scratch = find_database(cluster, SCRATCH_DATABASE)
+    if scratch is None:
+        raise MoveError(f"somebody has dropped the database {SCRATCH_DATABASE}: check again")
+    return scratch
 
 
 def _schema_obstacles(outcome: Outcome) -> list[Finding]:
@@ -220,7 +282,7 @@ def _schema_obstacles(outcome: Outcome) -> list[Finding]:
 
 
 def _is_catalog_obstacle(obj: DumpedObject) -> bool:
-    """Returns whether `quick_obstacles` has reported the object already."""
+    """Returns whether `catalog_obstacles` has reported the object already."""
     if obj.kind == "TABLE":
         return any(clause in obj.statements[0] for clause in ("\nPARTITION BY ", "\nINHERITS ("))
     return obj.kind in ("ROW SECURITY", "POLICY", "FOREIGN TABLE", "TABLE ATTACH", "INDEX ATTACH")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from psycopg.sql import Identifier
@@ -17,12 +17,12 @@ from psycopg.sql import Identifier
 from txstore.client import Cluster
 from txstore.errors import NotSupported, StoreError, TxnOutcome
 from txstore.protocol import lexer
-from txstore.protocol.database_commands import schemas_in
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Statement
 from txstore.server.moving.access import TIMEOUT_S, Access, closed_creation, find_database, mover_statement, submit
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
-from txstore.server.moving.roles import RolePlan, accepted_settings, parse_settings, read_roles
+from txstore.server.moving.roles import RolePlan, read_roles
+from txstore.server.moving.settings import RoleNames, SettingsPlan, of_source
 from txstore.server.moving.source.address import Connection, Source, source_errors
 from txstore.server.moving.source.dump import DumpedObject, dump_schema
 from txstore.server.moving.source.names import NAME_PREFIX
@@ -43,14 +43,11 @@ _TOOL_EXTENSIONS = {
 }  # fmt: skip
 _REPLICA_IDENTITY = re.compile(r"alter table only \S+ \. \S+ replica identity ")
 _DATABASE = """
-SELECT pg_get_userbyid(datdba), datctype, shobj_description(oid, 'pg_database'), datacl IS NOT NULL,
-    ARRAY(SELECT unnest(setconfig) FROM pg_db_role_setting WHERE setdatabase = pg_database.oid AND setrole = 0)
+SELECT pg_get_userbyid(datdba), shobj_description(oid, 'pg_database'), datacl IS NOT NULL
 FROM pg_database WHERE datname = current_database()"""
 _DATABASE_GRANTS = """
 SELECT CASE WHEN grantee = 0 THEN '' ELSE pg_get_userbyid(grantee) END, is_grantable, string_agg(privilege_type, ', ')
 FROM pg_database, aclexplode(datacl) WHERE datname = current_database() GROUP BY 1, 2 ORDER BY 1, 2"""
-
-RoleNames = Callable[[str], str | None]  # returns the store's name for a role of the source, or None if it has none
 
 
 class SourceDatabase(NamedTuple):
@@ -60,32 +57,13 @@ class SourceDatabase(NamedTuple):
     """
 
     owner: str
-    ctype: str
     comment: str | None
-    settings: dict[str, str]
     grants: list[tuple[str, bool, str]] | None
-
-    @property
-    def options(self) -> str:
-        """Returns the options of CREATE DATABASE. A linguistic collation would keep the shards from serving ranges."""
-        return "TEMPLATE template0 LOCALE 'C'" if self.ctype in ("C", "POSIX") else "TEMPLATE template0"
-
-    def notes(self) -> list[Finding]:
-        # The values stay out of the text, because a custom setting may be a secret.
-        refused = sorted(self.settings.keys() - self._accepted_settings().keys())
-        problem = f"The store does not take these settings of the database: {listed(refused)}."
-        return [Finding(problem, "Make sure that the application works without them.")] if refused else []
-
-    def _accepted_settings(self) -> dict[str, str]:
-        return accepted_settings({name: value for name, value in self.settings.items() if name != "role"})
 
     def statements(self, database: str, name_of: RoleNames) -> list[str]:
         """Returns the statements that give these properties to a database of the store."""
         target = f"DATABASE {_quoted(database)}"
         statements = [f"ALTER {target} OWNER TO {_quoted(owner)}"] if (owner := name_of(self.owner)) else []
-        for setting, text in self._accepted_settings().items():
-            values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
-            statements.append(f"ALTER {target} SET {_quoted(setting)} TO {', '.join(map(_literal, values))}")
         if self.comment:
             statements.append(f"COMMENT ON {target} IS {_literal(self.comment)}")
         if self.grants is not None:
@@ -100,9 +78,18 @@ class SourceDatabase(NamedTuple):
 
 def read_database(conn: Connection) -> SourceDatabase:
     with source_errors():
-        ((owner, ctype, comment, has_grants, settings),) = conn.execute(_DATABASE)
+        ((owner, comment, has_grants),) = conn.execute(_DATABASE)
         grants = conn.execute(_DATABASE_GRANTS).fetchall() if has_grants else None
-    return SourceDatabase(owner, ctype, comment, parse_settings(settings), grants)
+    return SourceDatabase(owner, comment, grants)
+
+
+def read_plans(conn: Connection, database: str) -> tuple[RolePlan, SettingsPlan]:
+    """Returns which roles and settings a move into `database` gives the store."""
+    source_roles = read_roles(conn)
+    # A role's own defaults would hold in all databases of the store.
+    role_plan = RolePlan([replace(role, settings={}) for role in source_roles], database)
+    users = [role.name for role in source_roles if role.may_log_in]
+    return role_plan, SettingsPlan(of_source(conn), role_plan.name_of, users)
 
 
 def copy_schema(
@@ -128,9 +115,11 @@ def copy_schema(
     objects = dump_schema(source, snapshot_name)
     with source.connect() as conn:
         properties = read_database(conn)
-        role_plan = RolePlan(read_roles(conn), database)
+        role_plan, settings = read_plans(conn, database)
+    if obstacles := settings.obstacles():  # the source has changed since the check
+        raise MoveError(" ".join(map(str, obstacles)))
     drop_database(cluster, database, guard)
-    submit(cluster, [closed_creation(database, name, properties.options)])
+    submit(cluster, [closed_creation(database, name, settings.options)])
     created = find_database(cluster, database)
     # If the guard still holds, no later attempt has replaced the database before it was looked up.
     submit(cluster, [guard])
@@ -144,9 +133,9 @@ def copy_schema(
             f"the store refuses the {obj} ({error}): run `txstore move abandon`, and then `txstore move check`, which"
             " lists all obstacles with their remedies"
         )
-    for sql in properties.statements(database, role_plan.name_of):
+    for sql in properties.statements(database, role_plan.name_of) + settings.statements(database):
         submit(cluster, [mover_statement(database, sql, namespace=created.namespace)])
-    return [str(note) for note in [*role_plan.notes(), *properties.notes(), *outcome.notes()]]
+    return [str(note) for note in [*role_plan.notes(), *settings.notes(), *outcome.notes()]]
 
 
 def drop_database(cluster: Cluster, database: str, guard: Statement | None = None) -> None:

@@ -85,10 +85,9 @@ class _Parser:
 
     def _alter(self) -> Edit:
         tokens = self._tokens
-        is_all = tokens.peek() == "all"
+        if tokens.peek() == "all":
+            raise NotSupported("ALTER ROLE ALL: use ALTER DATABASE … SET")
         name = self._name()
-        if is_all or tokens.take("in database"):
-            raise NotSupported("ALTER ROLE ALL, and ALTER ROLE … IN DATABASE: use ALTER DATABASE … SET")
         if tokens.take("rename to"):
             new_name = tokens.name()
             return lambda editor: editor.rename(name, new_name)

@@ -133,10 +133,12 @@ class Command(BaseCommand):
         self._print([f"The move of {database} has ended.", *_next_commands(record)])
 
     def _create(self, record: Record, source: Source, yes: bool) -> Identity:
+        with _live_line(_error_console()) as show:
+            obstacles = check.check(record.cluster, source, record.database, show).obstacles
+        if obstacles:
+            self._print([one_line(str(obstacle)) for obstacle in obstacles])
+            raise MoveError(f"the move cannot start. {UNCHANGED}")
         with closing(source.connect()) as connection:
-            if obstacles := check.quick_obstacles(record.cluster, connection, record.database):
-                self._print([str(obstacle) for obstacle in obstacles])
-                raise MoveError(f"the move cannot start. {UNCHANGED} `{MANAGE} move check` lists all obstacles")
             tables = [one_line(str(table)) for table in catalog.tables_without_identity(connection)]
             identity = Identity(publication.new_name(), source.address, catalog.database_id(connection))
         lines = [f"This adds a publication, a replication slot and a schema named {identity.name} to the source."]

@@ -1,7 +1,7 @@
 """Finds what keeps a source from being moved, and in what the store will differ from it. It only reads.
 
 The objects of the schema are not judged here, because the store itself tries them (check.py). The exceptions are the
-kinds of tables that a move cannot follow, since `start` must refuse those before it changes the source.
+kinds of tables that a move cannot follow.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.catalog import USER_RELATIONS, USER_SCHEMAS
 from txstore.server.moving.source.names import NAME_PATTERN
 from txstore.server.moving.source.owners import run_as_owner
+from txstore.server.moving.source.settings import DEFINITIONS, SEES_FILES
 
 OLDEST_VERSION = 13
 NEWEST_VERSION = 18  # pg_dump reads no server that is newer than itself
@@ -51,6 +52,7 @@ def _lacking_slots(setting: str, view: str) -> str:
 
 
 _RESTART = "and restart PostgreSQL."
+_TO_UTF8 = "Dump the database, restore it into one with the encoding UTF8, and move that."
 _OBSTACLES = [
     _Rule(
         f"SELECT count(*) FROM relations WHERE relkind = 'S' HAVING count(*) > {MAX_SEQUENCES}",
@@ -67,6 +69,22 @@ _OBSTACLES = [
         "SELECT current_setting('wal_level') WHERE current_setting('wal_level') <> 'logical'",
         "The source's wal_level is {names}, so its changes cannot be followed.",
         f"Run ALTER SYSTEM SET wal_level = logical, or switch on your provider's logical replication, {_RESTART}",
+    ),
+    _Rule(
+        r"SELECT 1 FROM pg_settings WHERE name = 'output_plugin_libraries' AND setting !~ '\mpgoutput\M'",
+        "The source's output_plugin_libraries lacks pgoutput, so its changes cannot be followed.",
+        "Add pgoutput to that setting.",
+    ),
+    _Rule(
+        "SELECT 1 WHERE current_setting('server_encoding') = 'SQL_ASCII'",
+        "The source's encoding is SQL_ASCII, so it counts, cuts and matches bytes where the store has characters.",
+        _TO_UTF8,
+    ),
+    _Rule(
+        rf"""SELECT name FROM ({DEFINITIONS}) AS objects WHERE current_setting('server_encoding') !~ 'UTF8|SQL_ASCII'
+        AND definition ~* '\m(md5|(octet|bit)_length|digest|hmac|crypt|pgp_\w+|uuid_generate_v[35])\s*\(|\)::bytea'""",
+        "The store keeps texts in UTF8, unlike the source, and these objects seem to depend on their bytes: {names}.",
+        f"Let them hash or measure the result of convert_to, with sha256 or length. Otherwise: {_TO_UTF8}",
     ),
     _Rule(
         _lacking_slots("max_replication_slots", "pg_replication_slots"),
@@ -175,9 +193,9 @@ _DIFFERENCES = [
         """SELECT coalesce(to_jsonb(db) ->> 'datlocale', to_jsonb(db) ->> 'daticulocale', datcollate) AS locale
         FROM pg_database AS db WHERE datname = current_database() AND (to_jsonb(db) ->> 'datlocprovider' = 'i'
             OR (to_jsonb(db) ->> 'datlocprovider' IS DISTINCT FROM 'b' AND datcollate !~* '^(C|POSIX|C.UTF-?8)$'))""",
-        "The source sorts texts by the collation {names}. The store's database sorts them by their bytes, so 'Z' comes"
-        " before 'a', in ORDER BY and in comparisons.",
-        'Where the order matters, give the column or the query a COLLATE, such as "und-x-icu", before the move.',
+        "The store keeps the source's collation {names}, but under it, indexes do not serve ranges of texts, or their"
+        " ORDER BY.",
+        'Where a large table needs that, and the order of bytes will do, give the column COLLATE "C" before the move.',
     ),
     _Rule(
         """SELECT DISTINCT collname FROM pg_attribute JOIN relations ON relations.oid = attrelid
@@ -189,28 +207,16 @@ _DIFFERENCES = [
     ),
     _Rule(
         "SELECT current_setting('server_encoding') WHERE current_setting('server_encoding') <> 'UTF8'",
-        "The source's encoding is {names}, and the store's is UTF8. A text that cannot be converted stops the copy or"
-        " the way back.",
-        "Until you finish the move, write only characters that both have. Under SQL_ASCII, all must be valid UTF-8.",
+        "The source's encoding is {names}. The store keeps texts in UTF8, so it takes characters that would stop the"
+        " way back, and md5 or octet_length in a query sees other bytes.",
+        "Until you finish the move, write only characters that both have. Name the encoding with convert_to.",
     ),
     _Rule(
-        # The mover's session has changed these settings, and `reset_val` has what it began with.
-        """SELECT format('%s = %L (in the store: %s)', name, reset_val, ours) FROM pg_settings JOIN (VALUES
-            ('TimeZone', 'UTC', '^(Etc/)?(UTC|GMT)$'), ('DateStyle', 'ISO, MDY', '^ISO, MDY$'),
-            ('IntervalStyle', 'postgres', '^postgres$'), ('search_path', '"$user", public', '^"\\$user", ?public$'),
-            ('default_transaction_isolation', 'read committed', '^read (un)?committed$')
-        ) AS store (name, ours, pattern) USING (name)
-        WHERE reset_val !~ pattern AND NOT EXISTS (
-            SELECT FROM pg_db_role_setting JOIN pg_database ON oid = setdatabase, unnest(setconfig) AS assignment
-            WHERE datname = current_database() AND setrole = 0 AND assignment ILIKE name || '=%')""",
-        "The source's sessions begin with other settings than the store's: {names}.",
-        "If the application does not set them itself, run ALTER DATABASE … SET at the source before the move.",
-    ),
-    _Rule(
-        """SELECT setting FROM pg_settings
-        WHERE name = 'default_text_search_config' AND setting <> 'pg_catalog.english'""",
-        "The source's default_text_search_config is {names}, and the store's is always english.",
-        "If the application uses full-text search, name the configuration, as in to_tsvector('simple', body).",
+        f"SELECT 1 WHERE NOT ({SEES_FILES})",
+        "The role {role} may not read the server's files. Of their custom settings, such as app.region, the move finds"
+        " only those that the schema reads by name.",
+        "If they have others, run GRANT SELECT ON pg_file_settings TO {role}, and GRANT EXECUTE ON FUNCTION"
+        " pg_show_all_file_settings TO {role}.",
     ),
     _Rule(
         "SELECT extname || ' ' || extversion FROM pg_extension WHERE extname <> 'plpgsql'",
@@ -255,6 +261,13 @@ _DIFFERENCES = [
     ),
 ]
 
+_USERS_OF_MONEY = rf"""{_WITH_OBJECTS}
+SELECT format('column %I of %s', attname, name) FROM pg_attribute JOIN relations ON relations.oid = attrelid
+    WHERE atttypid IN ('money'::regtype, 'money[]'::regtype) AND relkind <> 'i'
+UNION SELECT 'type ' || oid::regtype FROM pg_type WHERE typbasetype IN ('money'::regtype, 'money[]'::regtype)
+UNION SELECT name FROM ({DEFINITIONS}) AS objects WHERE definition ~* '(::|\mreturns )\s*money\M'
+UNION SELECT 'function ' || oid::regprocedure FROM routines WHERE 'money'::regtype = ANY(proargtypes)
+ORDER BY 1"""
 _COLUMN_TYPES = """
 SELECT attname, attlen < 0, coalesce(nullif(typbasetype, 0), atttypid)::regtype::text
 FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid WHERE attrelid = %s AND attnum > 0 AND NOT attisdropped"""
@@ -285,6 +298,12 @@ def differences(conn: Connection) -> list[Finding]:
     """Returns what will work differently in the store, or needs attention during the move."""
     with source_errors():
         return _apply(conn, _DIFFERENCES)
+
+
+@source_errors()
+def users_of_money(conn: Connection) -> list[str]:
+    """Returns the objects that have the type money, or compute with it."""
+    return [name for (name,) in conn.execute(_USERS_OF_MONEY.encode())]
 
 
 def _apply(conn: Connection, rules: list[_Rule]) -> list[Finding]:

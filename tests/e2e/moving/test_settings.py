@@ -1,0 +1,291 @@
+"""A moved database behaves as its source did, or the move does not start."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from tests.e2e.moving.moves import Move
+from tests.e2e.moving.rehearsal.testbed import Connection
+from tests.support import postgres
+from tests.support.cluster import HOST
+from tests.support.sql_server import SqlServer, serve_sql
+from txstore.protocol.requests import Statement, StatementContext
+from txstore.server.moving.access import submit
+from txstore.server.moving.source import settings
+from txstore.server.moving.source.address import Source
+
+PASSWORD = "of the application"
+GERMAN_SERVER = """
+timezone = 'Europe/Berlin'
+datestyle = 'iso, dmy'
+intervalstyle = iso_8601
+default_text_search_config = 'pg_catalog.german'
+default_transaction_isolation = serializable
+pg_trgm.similarity_threshold = 0.9
+app.region = north
+app.unread = kept
+"""
+ROLES = """
+CREATE ROLE app LOGIN;
+CREATE ROLE mover LOGIN REPLICATION IN ROLE app;
+GRANT SET ON PARAMETER session_replication_role TO mover;
+ALTER ROLE app SET search_path = obsolete;
+ALTER ROLE app SET app.tier = 'gold';
+"""
+SHOP = """
+CREATE EXTENSION pg_trgm;
+CREATE SCHEMA shop AUTHORIZATION app;
+SET ROLE app;
+CREATE TABLE shop.people (name text PRIMARY KEY, due date, region text DEFAULT current_setting('app.region'));
+INSERT INTO shop.people (name) VALUES ('Adams'), ('de Vries'), ('Émile'), ('Miller'), ('Zhang'), ('walter');
+RESET ROLE;
+"""
+QUERIES = (
+    "SELECT name FROM people ORDER BY name",
+    "SELECT max(name), upper(min(name)), count(*) FROM people WHERE name BETWEEN 'a' AND 'f'",
+    "INSERT INTO people (name, due) VALUES ('Ösel', '03.04.2026') RETURNING to_char(due, 'MM'), region",
+    "SELECT ('2026-07-01 00:30'::timestamptz AT TIME ZONE 'UTC')::text, interval '1 day'::text",
+    "SELECT to_tsvector('Häuser')::text, 'Miller' % 'Millers', current_setting('app.tier')",
+    "SELECT to_char(date '2026-03-04', 'TMMonth'), to_char(1234.5, 'L9G999D9'), to_number('1,5', '99D9')",
+    "SHOW default_transaction_isolation",
+)
+DIFFERENCES = """
+import json
+from txstore.server import store
+from txstore.server.moving import settings
+from txstore.server.moving.source.address import Source
+sides = settings.of_source(Source({address!r}).connect()), settings.of_store(store.operator_client(), {database!r})
+print(json.dumps(settings.differences(*sides, str, ["app"])))
+"""
+INSTALLED_LOCALES = subprocess.run(["locale", "-a"], capture_output=True, text=True).stdout.split()
+needs_german = pytest.mark.skipif("de_DE.utf8" not in INSTALLED_LOCALES, reason="the host lacks the locale de_DE.UTF-8")
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
+    with serve_sql(tmp_path_factory.mktemp("cluster"), nodes=1, shards=1, replicas=1) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def admin() -> Iterator[Connection]:
+    with ExitStack() as stack:
+        source = postgres.PostgresServer("wal_level=logical", "fsync=off")
+        stack.callback(source.end)
+        with (source.directory / "data" / "postgresql.conf").open("a") as file:
+            file.write(GERMAN_SERVER)
+        source.start()
+        connection = stack.enter_context(psycopg.connect(source.address, autocommit=True))
+        connection.execute(ROLES)
+        yield connection
+
+
+@contextmanager
+def shop(directory: Path, server: SqlServer, admin: Connection, options: str = "") -> Iterator[Move]:
+    """Yields a move whose mover is no superuser."""
+    with (
+        server.cluster.operator() as operator,
+        closing(Move(directory, server.cluster, operator, admin, f"OWNER app TEMPLATE template0 {options}")) as move,
+    ):
+        move.source.execute("SET client_encoding = UTF8")
+        move.source.execute("ALTER TABLE notes OWNER TO app; ALTER SEQUENCE unused OWNER TO app")
+        move.source.execute(SHOP)
+        admin.execute(f"ALTER ROLE app IN DATABASE {move.database} SET search_path = shop, public")
+        move.address = make_conninfo(move.address, user="mover")
+        yield move
+
+
+def addresses(move: Move, server: SqlServer) -> list[str]:
+    """Returns the application's addresses at the source and in the store."""
+    with server.connect() as connection:
+        connection.execute(f"ALTER ROLE app PASSWORD '{PASSWORD}'")
+    at_source = make_conninfo(move.address, user="app")
+    return [at_source, make_conninfo(at_source, host=HOST, port=server.port, password=PASSWORD)]
+
+
+def answers(address: str, *queries: str) -> list[Any]:
+    with psycopg.connect(address) as connection, connection.transaction(force_rollback=True):
+        return [connection.execute(query.encode()).fetchall() for query in queries]
+
+
+def differences(move: Move, server: SqlServer) -> Any:
+    code = DIFFERENCES.format(address=move.address, database=move.database)
+    return json.loads(server.web.manage("shell", "--verbosity", "0", "-c", code))
+
+
+@pytest.mark.parametrize(
+    ("options", "locale"),
+    [
+        ("LOCALE_PROVIDER icu ICU_LOCALE 'de' ICU_RULES '&b < w'", "C.UTF-8"),
+        pytest.param("LOCALE 'de_DE.UTF-8'", "de_DE.UTF-8", marks=[pytest.mark.long, needs_german]),
+        pytest.param("LOCALE_PROVIDER icu ICU_LOCALE 'sv' ENCODING LATIN1", "C", marks=pytest.mark.long),
+    ],
+)
+def test_the_application_gets_the_sources_answers(
+    tmp_path: Path, server: SqlServer, admin: Connection, options: str, locale: str
+) -> None:
+    with shop(tmp_path, server, admin, options) as move:
+        for name in ("lc_monetary", "lc_numeric", "lc_time"):
+            admin.execute(f"ALTER DATABASE {move.database} SET {name} = '{locale}'")
+        move.follow()
+        at_source, in_store = addresses(move, server)
+        expected = answers(at_source, *QUERIES, "SHOW client_encoding")
+        move.run("cutover", "--yes")
+
+        assert answers(in_store, *QUERIES, "SHOW client_encoding") == expected
+        assert expected[2] == [("04", "north")]
+        assert differences(move, server) == []
+        elsewhere = make_conninfo(in_store, dbname="txstore")
+        assert answers(elsewhere, "SHOW search_path", "SHOW timezone") == [[('"$user", public',)], [("UTC",)]]
+
+
+@pytest.mark.long
+def test_the_defaults_of_a_role_of_the_store_do_not_come_first(
+    tmp_path: Path, server: SqlServer, admin: Connection
+) -> None:
+    with shop(tmp_path, server, admin) as first, shop(tmp_path, server, admin) as second, server.connect() as store:
+        first.follow()
+        store.execute("ALTER ROLE app SET timezone = 'Asia/Tokyo'")
+        second.follow()
+
+        assert differences(first, server) == [
+            "the setting timezone of the role app is 'Europe/Berlin' at the source and 'Asia/Tokyo' in the store"
+        ]
+        assert answers(addresses(second, server)[1], "SHOW timezone") == [[("Europe/Berlin",)]]
+        store.execute("ALTER ROLE app RESET ALL")
+
+
+def test_start_refuses_what_the_store_cannot_match(tmp_path: Path, server: SqlServer, admin: Connection) -> None:
+    with shop(tmp_path, server, admin) as move:
+        move.source.execute(f"""
+            ALTER DATABASE {move.database} SET transform_null_equals = true;
+            ALTER DATABASE {move.database} SET array_nulls = true;
+            ALTER ROLE app IN DATABASE {move.database} SET bytea_output = escape;
+            ALTER ROLE mover IN DATABASE {move.database} SET timezone = 'Asia/Tokyo';
+            UPDATE pg_db_role_setting SET setconfig = setconfig || '{{lc_monetary=xx_XX.UTF-8}}' WHERE setrole = 0
+                AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database());
+            ALTER TABLE shop.people ADD price money;
+            CREATE RULE kept AS ON DELETE TO notes DO INSTEAD NOTHING""")
+
+        *obstacles, verdict = move.run("start", move.address, "--yes", status=1).splitlines()
+
+        expected = [
+            "hide the server's: timezone.", "SET transform_null_equals TO 'off'", "ALTER ROLE app SET bytea_output",
+            "column price of shop.people", "lacks the locale xx_XX.UTF-8", "rule public.notes kept",
+        ]  # fmt: skip
+        assert [text in line for text, line in zip(expected, obstacles, strict=True)] == [True] * len(expected)
+        assert "cannot start" in verdict
+        assert move.phase is None
+        assert move.operator.databases(move.database) == []
+        assert move.at_source("SELECT pubname FROM pg_publication") == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("encoding", "obstacle"),
+    [
+        ("SQL_ASCII", "where the store has characters"),
+        ("EUC_JP", "SET client_encoding TO 'UTF8'"),
+        ("LATIN1", "depend on their bytes: index public.hashed"),
+        ("WIN1252", "order texts"),  # its euro sign comes before the letters with accents
+    ],
+)
+def test_an_encoding_that_would_change_results_is_an_obstacle(
+    tmp_path: Path, server: SqlServer, admin: Connection, encoding: str, obstacle: str
+) -> None:
+    with (
+        server.cluster.operator() as operator,
+        closing(Move(tmp_path, server.cluster, operator, admin, f"TEMPLATE template0 ENCODING {encoding}")) as move,
+    ):
+        move.source.execute("CREATE INDEX hashed ON notes (md5(body))")
+        assert obstacle in move.run("start", move.address, "--yes", status=1)
+
+
+def test_only_the_servers_files_show_a_custom_setting_that_no_object_reads(admin: Connection) -> None:
+    with Source(admin.info.dsn).connect() as conn:
+        behavior = settings.of_source(conn)
+        assert conn.execute("SHOW timezone").fetchall() == [("UTC",)]
+
+    assert behavior.effective()["app.unread"] == "kept"
+    assert behavior.effective("app")["search_path"] == "obsolete"
+    assert "app.tier" not in behavior.effective()
+
+
+# -- the store's side
+
+
+def test_a_role_has_defaults_for_one_database(server: SqlServer) -> None:
+    with server.connect() as store:
+        for sql in ("CREATE DATABASE north", f"CREATE USER clerk PASSWORD '{PASSWORD}'", "CREATE USER other"):
+            store.execute(sql)
+        store.execute("ALTER ROLE clerk SET timezone = 'Asia/Tokyo'")
+
+        def zones(user: str, *databases: str) -> list[str]:
+            addresses = [
+                make_conninfo(**server.options(user) | {"password": PASSWORD, "dbname": name}) for name in databases
+            ]
+            return [answers(address, "SHOW timezone")[0][0][0] for address in addresses]
+
+        with server.connect("clerk", password=PASSWORD) as clerk:
+            assert (
+                clerk.execute("ALTER USER clerk IN DATABASE north SET TIME ZONE 'Europe/Oslo'").statusmessage
+                == "ALTER ROLE"
+            )
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                clerk.execute("ALTER ROLE other IN DATABASE north SET TIME ZONE 'Europe/Oslo'")
+            with pytest.raises(psycopg.errors.InvalidParameterValue):
+                clerk.execute("ALTER ROLE clerk IN DATABASE north SET TIME ZONE 'Nowhere'")
+        store.execute("ALTER DATABASE north RENAME TO south")
+        store.execute("ALTER ROLE clerk RENAME TO teller")
+        store.execute("ALTER DATABASE south RESET ALL")
+        assert zones("teller", "south", "txstore") == ["Europe/Oslo", "Asia/Tokyo"]
+        listed = "SELECT setconfig FROM pg_db_role_setting WHERE setrole = 'teller'::regrole"
+        assert store.execute(listed).fetchall() == [(["timezone=Europe/Oslo"],)]
+
+        store.execute("ALTER ROLE teller IN DATABASE south RESET ALL")
+        assert zones("teller", "south") == ["Asia/Tokyo"]
+
+
+def test_a_users_search_configuration_can_be_the_default(server: SqlServer) -> None:
+    with server.connect() as store:
+        store.execute("CREATE DATABASE library")
+        store.execute("ALTER DATABASE library SET default_text_search_config = 'public.own'")
+    with server.connect(dbname="library") as store:
+        store.execute("CREATE TABLE books (id int PRIMARY KEY, words tsvector)")
+        store.execute("CREATE TEXT SEARCH CONFIGURATION own (COPY = german)")
+        store.execute("INSERT INTO books VALUES (1, to_tsvector('Häuser'))")
+        store.execute("ALTER TABLE books ADD more tsvector DEFAULT to_tsvector('Mäuse')")
+        store.execute("CREATE TABLE copy AS SELECT words, more FROM books WHERE words @@ to_tsquery('Haus')")
+        assert store.execute("SELECT concat(words, more) FROM copy, pg_class WHERE relname = 'copy'").fetchall() == [
+            ("'haus':1'maus':1",)
+        ]
+    with server.cluster.operator() as operator:
+        context = StatementContext(database="library")
+        (result,) = submit(operator, [Statement("SELECT to_tsvector('Häuser')::text", context=context, settings=())])
+        assert [list(row) for row in result.rows] == [["'haus':1"]]
+
+
+@pytest.mark.long
+@needs_german
+def test_money_is_refused_under_a_locale_that_would_misread_it(server: SqlServer) -> None:
+    with server.connect() as store:
+        store.execute("CREATE DOMAIN fee AS money")
+        store.execute("CREATE TABLE prices (id int PRIMARY KEY, price money); CREATE TABLE fees (fee fee)")
+        store.execute("CREATE TABLE wallets (id int PRIMARY KEY, money numeric)")
+        store.execute("SET lc_monetary = 'de_DE.UTF-8'")
+        for sql in ("TABLE prices", "INSERT INTO fees VALUES ('1,50')", "SELECT 1.5::money"):
+            with pytest.raises(psycopg.errors.FeatureNotSupported, match="lc_monetary"):
+                store.execute(sql)
+        copying = store.cursor().copy("COPY prices FROM STDIN")
+        with pytest.raises(psycopg.errors.FeatureNotSupported, match="lc_monetary"), copying as copy:
+            copy.write("1\t1,50\n")
+        assert store.execute("SELECT to_char(count(money), 'FM9L') FROM wallets").fetchall() == [("0€",)]
