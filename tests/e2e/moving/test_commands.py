@@ -220,16 +220,6 @@ def test_an_open_writer_fails_verify_and_the_mover_goes_on(move: Move) -> None:
 
 
 @pytest.mark.long
-def test_a_materialized_view_that_fails_stops_no_switch(move: Move) -> None:
-    move.source.execute("CREATE MATERIALIZED VIEW share AS SELECT 1 / (3 - count(*)) AS part FROM notes")
-    move.source.execute(ADD_NOTE)
-    move.follow()
-    for subcommand in ("cutover", "back"):
-        assert "Not all materialized views" in move.run(subcommand, "--yes")
-    assert move.writable_sides() == {"source"}
-
-
-@pytest.mark.long
 def test_verify_does_not_disturb_a_cutover(move: Move) -> None:
     move.follow()
     with move.held_switch("cutover") as command:

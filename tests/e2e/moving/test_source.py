@@ -281,13 +281,10 @@ def test_the_application_goes_on_while_publishing_waits_for_a_reader(db):
         assert publishing.result() == [db.table("notes")]
 
 
-def test_sequences_sizes_and_materialized_views(db):
+def test_sequences_and_sizes(db):
     db.app.execute(
         """CREATE SEQUENCE "odd %s'"; ALTER SEQUENCE "odd %s'" RESTART 7;
         CREATE TABLE items (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY);
-        CREATE FUNCTION total() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM public.items';
-        CREATE MATERIALIZED VIEW z AS SELECT total(); CREATE VIEW y AS TABLE z;
-        CREATE MATERIALIZED VIEW a AS TABLE y; CREATE MATERIALIZED VIEW unused AS TABLE y WITH NO DATA;
         INSERT INTO items SELECT FROM generate_series(1, 3); ANALYZE items"""
     )
     values = [SequenceValue("public", "items_id_seq", 3, True), SequenceValue("public", "odd %s'", 7, False)]
@@ -300,21 +297,6 @@ def test_sequences_sizes_and_materialized_views(db):
     size = catalog.table_sizes(db.conn)[db.table("items").oid]
     assert size.rows >= 3
     assert min(size.table_bytes, size.index_bytes) > 0
-
-    with closing(db.source_of("postgres").connect()) as superuser:
-        fence.raise_fence(superuser, db.name, TIMEOUT_S)
-        catalog.refresh_views(superuser)
-    assert db.rows("TABLE a") == [(3,)]
-    assert db.rows("SELECT ispopulated FROM pg_matviews WHERE matviewname = 'unused'") == [(False,)]
-    assert catalog.populated_views(db.conn) == ["public.z", "public.a"]
-
-
-def test_a_materialized_view_that_the_source_cannot_refresh_is_named(db):
-    db.app.execute(
-        "CREATE TABLE t (n int); CREATE MATERIALIZED VIEW m AS SELECT 1 / n FROM t; INSERT INTO t VALUES (0)"
-    )
-    with pytest.raises(MoveError, match=r"public\.m was not refreshed.*division by zero"):
-        catalog.refresh_views(db.conn)
 
 
 # Snapshots and the stream

@@ -18,7 +18,7 @@ class Finding(NamedTuple):
         return f"{self.problem} {self.remedy}"
 
 
-def listed(names: Sequence[object]) -> str:
-    """Returns the first names with commas between them, and says how many more there are."""
-    shown = ", ".join(str(name) for name in names[:MAX_NAMES])
+def listed(names: Sequence[object], separator: str = ", ") -> str:
+    """Returns the first names with separators between them, and says how many more there are."""
+    shown = separator.join(str(name) for name in names[:MAX_NAMES])
     return f"{shown} and {len(names) - MAX_NAMES:,} more" if len(names) > MAX_NAMES else shown

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
@@ -37,16 +37,20 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading, schema, way_back, writing
 from txstore.server.moving.access import Access, access_change
 from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
-from txstore.server.moving.errors import FenceBlocked, MoveError, UnfitRows, is_transient
+from txstore.server.moving.errors import FenceBlocked, MoveError, SourceUnavailable, UnfitRows, is_transient
+from txstore.server.moving.findings import listed
 from txstore.server.moving.follower import Follower
+from txstore.server.moving.materialized_views import ViewCopier, changed_views
 from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Plan, Progress, Record, State
 from txstore.server.moving.reporter import Reporter
 from txstore.server.moving.rereading import Rereader
-from txstore.server.moving.source import catalog, fence, locks, publication, schema_watch, slots, snapshots
+from txstore.server.moving.schema_comparison import SchemaComparison
+from txstore.server.moving.source import catalog, fence, locks, publication, schema_watch, slots, snapshots, views
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.stream import ChangeStream
 from txstore.server.moving.status import MEANINGS, problems
-from txstore.server.moving.verification import Match, Verification
+from txstore.server.moving.verification import Match, MatchingPoint, Verification
+from txstore.server.moving.verify import compare_view
 from txstore.server.moving.way_back import WayBack
 
 RETRY_S = 1.0
@@ -291,25 +295,6 @@ class _Attempt:
         """The mover's copy of the order may be outdated, so the store checks it."""
         self._enter(phase, *statements, self._record.order_guard(order))
 
-    def _refresh_stores_views(self) -> None:
-        writing.refresh_views(self._cluster, self._database, catalog.populated_views(self._control))
-
-    def _refresh_views(self, refresh: Callable[[], None]) -> None:
-        """A view whose query fails must not keep the user from switching, so that is only a warning."""
-        activity = self._progress.activity
-        self._progress.activity = "refreshing materialized views"
-        self._switch.warnings = []
-        try:
-            refresh()
-        except (MoveError, StoreError) as error:
-            if is_transient(error):
-                raise
-            self._say(f"not all materialized views were refreshed: {error}")
-            self._switch.warnings = [
-                "Not all materialized views could be refreshed. Refresh them yourself, which shows why."
-            ]
-        self._progress.activity = activity
-
     def _on_copy_progress(self) -> None:
         self._announce_phase()
         self._announce_problems()
@@ -336,10 +321,18 @@ class _Attempt:
         )
 
     @cached_property
-    def _follower(self) -> Follower:
+    def _views(self) -> ViewCopier:
+        return ViewCopier(self._record, self._mover.source, self._control, self._progress, self._on_copy_progress)
+
+    @cached_property
+    def _stream(self) -> ChangeStream:
         # One stream serves all phases, because the source may need seconds to find the position for a new one.
         stream = ChangeStream(self._mover.source, self._name, self._plan.tables, self._record.state.lsn)
-        follower = Follower(self._record, self._control, self._stream_resources.enter_context(stream), self._plan)
+        return self._stream_resources.enter_context(stream)
+
+    @cached_property
+    def _follower(self) -> Follower:
+        follower = Follower(self._record, self._control, self._stream, self._plan)
         self._reporter.current_at = lambda: follower.current_at
         return follower
 
@@ -377,7 +370,7 @@ class _Attempt:
             self._progress.activity = "applying the changes of the meantime"
             self._follower.apply_batch()
             return
-        self._refresh_views(self._refresh_stores_views)
+        self._views.copy_if_due(self._say)
         self._record.state = replace(self._record.state, copied_at={})
         self._enter(Phase.FOLLOWING)
 
@@ -389,19 +382,25 @@ class _Attempt:
         else:
             self._verify(self._match_store_to_source)
             self._rereader.reread_if_due(self._follower)
+            self._views.copy_if_due(self._say)
             self._follower.apply_batch()
 
     def _approach_cutover(self, order: Order) -> None:
         if self._switch.prepared_for != order.id:
-            self._progress.activity = "adding the triggers to the source"
             try:
+                self._views.copy()
+                if not order.accepts_differences and (differences := self._known_differences()):
+                    self._answer(order, False, differences)
+                    return
+                self._progress.activity = "adding the triggers to the source"
                 fence.prepare_fence(self._control, self._name, FENCE_TIMEOUT_S)
-            except FenceBlocked as error:
+                self._views.copy()  # the pause would have to copy a view that was refreshed meanwhile
+            except (FenceBlocked, UnfitRows) as error:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
-            self._refresh_views(self._refresh_stores_views)
             self._switch.prepared_for = order.id
         self._progress.activity = "catching up for the cutover"
+        self._stream.postpone_restart()
         started_at = time.monotonic()
         has_caught_up = self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER)
         if has_caught_up and self._record.state.unfit:
@@ -411,6 +410,21 @@ class _Attempt:
         elif has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
             self._switch.paused_at = time.monotonic()
             self._enter_for(order, Phase.CUTTING_OVER)
+
+    def _known_differences(self) -> list[str]:
+        """Returns the lines that refuse a cutover, or none if the sides are not known to differ."""
+        self._progress.activity = "comparing the schema"
+        comparison = SchemaComparison(self._control, self._cluster, self._database)
+        differences = comparison.differences(dump.now(self._cluster))
+        if tables := self._record.state.differing_tables:
+            differences.append(f"the last `verify` has found other rows in {listed(tables)}")
+        if not differences:
+            return []
+        return [
+            one_line(f"The cutover is refused, because the sides differ: {listed(differences, '; ')}."),
+            "Remove the differences and run `txstore move verify`, or cut over with --accept-differences.",
+            MEANINGS[Phase.FOLLOWING],
+        ]
 
     def _unfit_rows(self) -> UnfitRows:
         return UnfitRows("; ".join(problems(self._record.state, self._progress)))
@@ -437,7 +451,7 @@ class _Attempt:
         if self._switch.paused_at is not None:  # otherwise an earlier mover has stopped them
             pause_s = time.monotonic() - self._switch.paused_at
             outcome = f"The store takes the writes now, {pause_s:.1f} s after the source stopped taking them."
-        self._answer(order, True, [outcome, *self._switch.warnings])
+        self._answer(order, True, [outcome])
         self._drop_slot()  # a stand-in ends before the way back would do that
 
     def _drain_source(self) -> bool:
@@ -450,6 +464,8 @@ class _Attempt:
             if record.state.unfit:
                 raise self._unfit_rows()
             schema_watch.check_schema(self._control, self._plan.fingerprints)
+            views.refuse_running_refresh(self._control)
+            self._views.copy()
             sequences = catalog.read_sequences(self._control)
         writing.set_sequences(self._cluster, self._database, sequences, record.guard())
         way_back.begin(self._control, self._name, dump.now(self._cluster))
@@ -492,13 +508,25 @@ class _Attempt:
     def _approach_return(self, order: Order) -> None:
         self._progress.activity = "catching up for the return"
         if self._switch.prepared_for != order.id:
-            self._update_source()
-            self._refresh_views(lambda: catalog.refresh_views(self._control))
+            self._switch.warnings = self._view_warnings()
             self._switch.prepared_for = order.id
         started_at = time.monotonic()
         self._update_source()
         if time.monotonic() - started_at <= CLOSE_ENOUGH_S:
             self._enter_for(order, Phase.RETURNING, access_change(self._database, Access.CLOSED))
+
+    def _view_warnings(self) -> list[str]:
+        """Compares the materialized views that the source has refreshed since the cutover.
+
+        Nothing but a REFRESH can write one there, and its query may depend on the time or on chance.
+        """
+        ts = self._update_source()
+        with snapshots.open_snapshot(self._mover.source) as snapshot:
+            refreshed = [view.table for view in changed_views(self._record, snapshot) if view.is_populated]
+            sides = (snapshot, self._cluster, self._database, ts)
+            differing = [view for view in refreshed if not compare_view(*sides, view, lambda *_: None).is_equal]
+        warning = f"These materialized views have other rows there than in the store: {listed(differing)}."
+        return [one_line(warning)] if differing else []
 
     def _return(self) -> None:
         order = self._order(Action.BACK)
@@ -540,6 +568,8 @@ class _Attempt:
 
     def _finish(self) -> None:
         self._stream_resources.close()
+        # The source gets no more rows, so these values are past all that it has.
+        catalog.set_sequences(self._control, reading.read_sequences(self._cluster, self._database), is_strict=False)
         publication.remove_all(self._control, self._name, keeps_fence=True)
         self._record.delete()
         self._has_ended = True
@@ -560,12 +590,12 @@ class _Attempt:
             self._progress.activity = ""
             return
         if self._verification is None:
-            self._verification = Verification(order, self._record, self._plan.tables, self._progress)
+            self._verification = Verification(order, self._record, self._progress)
         if (answer := self._verification.advance(match)) is not None:
             self._verification = None
             self._answer(order, answer.is_success, answer.lines)
 
-    def _match_store_to_source(self, resources: ExitStack) -> tuple[Connection, int] | None:
+    def _match_store_to_source(self, resources: ExitStack) -> MatchingPoint | None:
         self._progress.activity = WAITING_FOR_SNAPSHOT
         source = self._mover.source
         with slots.create_slot(source, self._name, is_temporary=True, wait_s=SNAPSHOT_WAIT_S) as exported:
@@ -574,11 +604,21 @@ class _Attempt:
         if not self._follow_until(exported.lsn, Action.VERIFY):
             return None
         self._rereader.reread_from(snapshot)
-        return snapshot, dump.now(self._cluster)
+        with suppress(SourceUnavailable):  # the comparison finds the view outdated too, and takes another round
+            self._views.copy_from(snapshot)
+        ts = dump.now(self._cluster)
+        sequences = catalog.read_sequences(self._control)
+        in_store = {(value.schema, value.name) for value in reading.read_sequences(self._cluster, self._database)}
+        shared = [value for value in sequences if (value.schema, value.name) in in_store]
+        writing.set_sequences(self._cluster, self._database, shared, self._record.guard())
+        return MatchingPoint(snapshot, ts, sequences, reading.read_sequences(self._cluster, self._database))
 
-    def _match_source_to_store(self, resources: ExitStack) -> tuple[Connection, int]:
+    def _match_source_to_store(self, resources: ExitStack) -> MatchingPoint:
         ts = self._update_source()
-        return resources.enter_context(snapshots.open_snapshot(self._mover.source)), ts
+        snapshot = resources.enter_context(snapshots.open_snapshot(self._mover.source))
+        sequences = reading.read_sequences(self._cluster, self._database)
+        catalog.set_sequences(self._control, sequences, is_strict=False)
+        return MatchingPoint(snapshot, ts, catalog.read_sequences(self._control), sequences)
 
     def _cancel_verification(self) -> None:
         if self._verification is not None:

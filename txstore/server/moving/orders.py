@@ -27,7 +27,9 @@ LOCKED_OUT = (
 )
 
 
-def carry_out(record: Record, identity: Identity, action: Action, terminal: Terminal) -> Answer:
+def carry_out(
+    record: Record, identity: Identity, action: Action, terminal: Terminal, accepts_differences: bool = False
+) -> Answer:
     """Waits for the answer, and outlasts outages. Any action but VERIFY replaces the order of another command.
 
     Raises MoveError or StoreError. At Ctrl-C, it withdraws the order, and waits until one side takes writes.
@@ -35,7 +37,7 @@ def carry_out(record: Record, identity: Identity, action: Action, terminal: Term
     # A scheduled verification must not stop a cutover.
     if action == Action.VERIFY and (other := record.open_order()) is not None and other.action != Action.VERIFY:
         raise MoveError(f"another command is waiting for `{other.action}`, so nothing was compared: try again later")
-    order = Order(uuid4().hex, action)
+    order = Order(uuid4().hex, action, accepts_differences=accepts_differences)
     waiter = _Waiter(record, identity, order, terminal)
     try:
         with _kept_open(record, order):

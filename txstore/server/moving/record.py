@@ -74,11 +74,13 @@ class Identity(msgspec.Struct):
     """The part that never changes. `name` is that of all objects at the `source`, whose address has no password.
 
     `source_id` tells the source from another database that the address leads to, as `localhost` does on another host.
+    `roles` has the operator's choices for the store's roles, by the source's names. It is None in a move of 0.5.0.
     """
 
     name: str
     source: str
     source_id: str = ""
+    roles: dict[str, str] | None = None
 
 
 class Token(msgspec.Struct):
@@ -99,12 +101,15 @@ class State(msgspec.Struct):
 
     The store has all transactions of the source that have committed below `lsn`. During the copy, `copied_at` has the
     LSN of each complete table's snapshot, by the table's oid. `unfit` has the rows that the store lacks nonetheless.
+    `view_versions` is described in materialized_views.py. The last verification has found the `differing_tables`.
     """
 
     phase: Phase = Phase.PREPARING
     lsn: int = 0
     copied_at: dict[int, int] = {}
     unfit: dict[int, UnfitTable] = {}
+    view_versions: dict[int, str] = {}
+    differing_tables: list[str] = []
 
 
 class Progress(msgspec.Struct):
@@ -142,6 +147,7 @@ class Order(msgspec.Struct):
     id: str = ""
     action: Action = Action.VERIFY
     expires_at: float = 0.0
+    accepts_differences: bool = False  # for a cutover
 
 
 class Answer(msgspec.Struct):

@@ -6,7 +6,8 @@ A role of the store holds for all its databases, so a move must let nobody in:
 |---|---|
 | a superuser | is not copied; the built-in role `postgres` gets its objects and privileges |
 | its name is free | is created, with its SCRAM verifier, its settings and its members |
-| an ordinary role of the same kind has its name | is that role, whose password, settings and members stay as they are |
+| the operator maps it, or a move has created it | is that role, whose password, settings and members stay as they are |
+| another ordinary role of the same kind has its name | is an obstacle, because that role may be somebody else's |
 | its name is reserved, or is that of any other role | gets the database's name in front, as in `shop_admin` |
 
 No attribute but LOGIN is copied, and no membership in a predefined role. The notes tell the user of each such case.
@@ -22,11 +23,16 @@ from itertools import count
 from django.contrib.auth.models import User
 
 from nodes.pgwire import settings as guc
+from txstore.client import Cluster
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, NAME_BYTES, Role, is_reserved, memberships
+from txstore.server import store
 from txstore.server.accounts import scram
+from txstore.server.moving import role_origins
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
+from txstore.server.moving.record import Identity, Record
+from txstore.server.moving.role_origins import ALL_MOVES, StoreRole
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.roles.editor import RoleChange, RoleEditor
 from txstore.server.state import follower, roles
@@ -47,7 +53,7 @@ membership AS (
     UNION SELECT member FROM membership JOIN used ON roleid = used.oid JOIN pg_roles ON pg_roles.oid = roleid
         WHERE NOT rolsuper
 )
-SELECT rolname, rolsuper, rolcanlogin, coalesce(rolvaliduntil < now(), false),
+SELECT oid, rolname, rolsuper, rolcanlogin, coalesce(rolvaliduntil < now(), false),
     ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM membership WHERE member = pg_roles.oid),
     ARRAY(SELECT unnest(setconfig) FROM pg_db_role_setting, here
         WHERE setrole = pg_roles.oid AND setdatabase IN (0, here.oid) ORDER BY setdatabase)
@@ -56,14 +62,23 @@ FROM pg_roles WHERE oid IN (TABLE used) OR oid = 10 ORDER BY rolname"""
 
 @dataclass
 class SourceRole:
-    """A role that matters to the source's database. `password` is its hash, or "" if that is hidden or has expired."""
+    """A role that matters to the source's database. `password` is its hash, or "" if that is hidden or has expired.
 
+    `server` has the address beside the system identifier, because a staging server may be a copy of the real one.
+    """
+
+    server: str
+    oid: int
     name: str
     is_superuser: bool
     may_log_in: bool
     member_of: list[str]
     settings: dict[str, str] = field(repr=False)
     password: str = field(repr=False)
+
+    @property
+    def origin(self) -> str:
+        return f"{self.oid} of {self.server}"
 
 
 def read_roles(conn: Connection) -> list[SourceRole]:
@@ -74,10 +89,14 @@ def read_roles(conn: Connection) -> list[SourceRole]:
         if sees_passwords:
             passwords = dict(conn.execute("SELECT rolname, rolpassword FROM pg_authid").fetchall())
         rows = conn.execute(_ROLES).fetchall()
+        ((system,),) = conn.execute("SELECT system_identifier FROM pg_control_system()")
+    server = f"{system} at {conn.info.host}:{conn.info.port}"
     source_roles = []
-    for name, is_superuser, may_log_in, has_expired, member_of, settings in rows:
+    for oid, name, is_superuser, may_log_in, has_expired, member_of, settings in rows:
         password = "" if has_expired else passwords.get(name) or ""
-        source_roles.append(SourceRole(name, is_superuser, may_log_in, member_of, parse_settings(settings), password))
+        source_roles.append(
+            SourceRole(server, oid, name, is_superuser, may_log_in, member_of, parse_settings(settings), password)
+        )
     return source_roles
 
 
@@ -102,10 +121,11 @@ def accepted_settings(settings: dict[str, str]) -> dict[str, str]:
 class RolePlan:
     """Maps the source's roles to those of the store. Making a plan changes nothing.
 
-    `admin` is the name of the built-in role that has the privileges of all others.
+    `admin` is the name of the built-in role that has the privileges of all others. `mapped` has the operator's choices
+    of the store's names, by the source's. It defaults to those of the move into the database.
     """
 
-    def __init__(self, source_roles: list[SourceRole], database: str) -> None:
+    def __init__(self, source_roles: list[SourceRole], database: str, mapped: dict[str, str] | None = None) -> None:
         follower.catch_up()
         follower.require_filled()
         self._store_roles = roles.current()
@@ -114,13 +134,71 @@ class RolePlan:
         self._copied = [role for role in source_roles if not role.is_superuser]
         self.admin = self._store_roles[ADMIN].name
         self._names = {role.name: self.admin for role in source_roles if role.is_superuser}
-        for role in self._copied:
-            self._names[role.name] = next(name for name in _candidates(role, database) if self._fits(role, name))
+        self._database = database
+        with store.operator_client() as cluster:
+            identity = Record(cluster, database).read(Identity) if mapped is None else None
+            self._created = role_origins.read(cluster, ALL_MOVES)
+            settled = role_origins.read(cluster, database)
+        self._mapped = mapped or (identity and identity.roles) or {}
+        # A move of 0.5.0 has given out the rights already.
+        self._trusts_names = identity is not None and identity.roles is None
+        self._unfit_choices: list[str] = []
+        self._unmapped: list[str] = []
+        for role in sorted(self._copied, key=lambda role: role.name not in self._mapped):
+            known = settled.get(str(role.oid))
+            present = self._store_roles.get(known.id) if known else None
+            self._names[role.name] = present.name if present else self._choose_name(role)
         self._new = [role for role in self._copied if self._names[role.name] not in self._existing]
 
     def name_of(self, source_name: str) -> str | None:
         """Returns the name in the store, or None for a predefined role that the store lacks."""
         return source_name if source_name in _SHARED else self._names.get(source_name)
+
+    def is_in_store(self, source_name: str) -> bool:
+        return source_name in _SHARED or self._names.get(source_name) in self._existing
+
+    def obstacles(self) -> list[Finding]:
+        """Returns what the operator must settle before the roles can be created."""
+        unknown = sorted(self._mapped.keys() - {role.name for role in self._copied})
+        example = next(iter(self._unmapped), "")
+        cases = [
+            (
+                self._unmapped,
+                "The store has roles with these names, which may be somebody else's and would get the source's rights",
+                f"Give `--map-role {example}=NEW_NAME` to create another role, or `--map-role {example}={example}` if"
+                " both are the same. Repeat the option for each role.",
+            ),
+            (
+                unknown,
+                "--map-role names superusers, or roles that the source's database does not use",
+                "Leave them out.",
+            ),
+            (
+                self._unfit_choices,
+                "These choices of --map-role do not fit",
+                "Choose a name for one role only. It must be free, or belong to a role without built-in rights which"
+                " can log in just if the source's can.",
+            ),
+        ]
+        return [Finding(f"{problem}: {listed(items)}.", remedy) for items, problem, remedy in cases if items]
+
+    def _choose_name(self, role: SourceRole) -> str:
+        if (chosen := self._mapped.get(role.name)) is not None:
+            if not 0 < len(chosen.encode()) <= NAME_BYTES or not self._fits(role, chosen):
+                self._unfit_choices.append(f"{role.name}={chosen}")
+            return chosen
+        created = self._created.get(role.origin)
+        present = self._existing.get(created.name) if created else None
+        if present and (present.id, present.name) == created and self._fits(role, present.name):
+            return present.name
+        name = next(
+            name
+            for name in _candidates(role, self._database)
+            if self._fits(role, name) and (name == role.name or name not in self._existing or self._trusts_names)
+        )
+        if name in self._existing and not self._trusts_names:
+            self._unmapped.append(name)
+        return name
 
     def _fits(self, role: SourceRole, name: str) -> bool:
         """Returns whether the store's role with this name, which may not exist yet, can stand for the source's."""
@@ -137,12 +215,24 @@ class RolePlan:
         return min(memberships(self._store_roles, role.id)) >= FIRST_USER
 
     def create(self) -> None:
-        """Creates the new roles in one transaction, and returns once the nodes know them. Raises a StoreError."""
-        if self._new:
-            follower.change(self._create_all)
+        """Creates the new roles in one transaction, and returns once the nodes know them.
+
+        Raises a StoreError, or MoveError if an obstacle has come up since the move began.
+        """
+        for obstacle in self.obstacles():
+            raise MoveError(f"the roles cannot be copied, so run `txstore move abandon`, and start again. {obstacle}")
+        with store.operator_client() as cluster:
+            if self._new:
+                follower.change(lambda: self._create_all(cluster))
+            settled = {str(role.oid): store_role for role, store_role in self._in_store(self._copied)}
+            role_origins.save(cluster, self._database, settled)
         roles.publish()
 
-    def _create_all(self) -> None:
+    def _in_store(self, source_roles: list[SourceRole]) -> list[tuple[SourceRole, StoreRole]]:
+        by_name = {role.name: StoreRole(role.id, role.name) for role in roles.current().values()}
+        return [(role, by_name[self._names[role.name]]) for role in source_roles]
+
+    def _create_all(self, cluster: Cluster) -> None:
         superuser = User.objects.filter(is_superuser=True, is_active=True).first()
         if superuser is None:
             raise MoveError("the store has no active superuser, in whose name roles are made: run `createsuperuser`")
@@ -154,6 +244,8 @@ class RolePlan:
         for group in self._new:
             members = [self._names[role.name] for role in self._copied if group.name in role.member_of]
             editor.set_membership([self._names[group.name]], members, True)
+        # This precedes the commit, so a killed mover knows its roles again. Without that commit, no role will match.
+        role_origins.save(cluster, ALL_MOVES, {role.origin: created for role, created in self._in_store(self._new)})
 
     def _settings(self, role: SourceRole) -> dict[str, str]:
         settings = accepted_settings(role.settings)
@@ -179,10 +271,14 @@ class RolePlan:
                 "Use the new names after the cutover, or change them with ALTER ROLE … RENAME TO.",
             ),
             (
-                [names[role.name] for role in self._copied if role not in self._new],
+                [
+                    names[role.name]
+                    for role in self._copied
+                    if role not in self._new and role.name not in self._unmapped
+                ],
                 "These roles exist in the store already. They keep their passwords and their members, and get the"
                 " objects and privileges of the source's roles",
-                "If one belongs to somebody else, rename it in the store before the move.",
+                "If one should not, give the source's role another name with --map-role.",
             ),
             (
                 [names[role.name] for role in new_users if _password(role) is not None],

@@ -1,4 +1,4 @@
-"""Runs a comparison (verify.py) beside the mover, which stands still only to find a matching point.
+"""Runs verify.py and schema_comparison.py beside the mover, which stands still only to find a matching point.
 
 A *matching point* is a snapshot of the source and a timestamp of the store at which both must have the same rows.
 """
@@ -9,19 +9,35 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from txstore.errors import StoreError
 from txstore.server.backups.terminal import one_line
-from txstore.server.moving.changes import Table
+from txstore.server.moving import reading
+from txstore.server.moving.changes import SequenceValue, Table
 from txstore.server.moving.errors import MoveError, is_transient
 from txstore.server.moving.record import Answer, Order, Progress, Record
+from txstore.server.moving.schema_comparison import SchemaComparison
+from txstore.server.moving.source import catalog
 from txstore.server.moving.source.address import Connection
-from txstore.server.moving.verify import Comparison, TableComparison, compare
+from txstore.server.moving.verify import Comparison, TableComparison, compare, compare_view
 from txstore.wording import counted
 
 MAX_ROUNDS = 10
 
-Match = Callable[[ExitStack], tuple[Connection, int] | None]
+
+class MatchingPoint(NamedTuple):
+    """Has the sequences too, since these ignore snapshots. The following side has just been given the other's."""
+
+    snapshot: Connection
+    ts: int
+    source_sequences: list[SequenceValue]
+    store_sequences: list[SequenceValue]
+
+
+Match = Callable[[ExitStack], MatchingPoint | None]
 """Finds a matching point, whose snapshot it adds to the stack. It returns None if the order is withdrawn meanwhile."""
 
 
@@ -29,12 +45,14 @@ class Verification:
     """Carries out one `order` to verify.
 
     A snapshot does not survive a TRUNCATE, so a table that was truncated meanwhile is compared in a further round.
+    The record keeps the names of the tables that differ, so that a cutover knows them.
     """
 
-    def __init__(self, order: Order, record: Record, tables: list[Table], progress: Progress) -> None:
+    def __init__(self, order: Order, record: Record, progress: Progress) -> None:
         self.order = order
         self._record = record
-        self._remaining = tables
+        self._outdated: set[str] = set()
+        self._schema_differences: list[str] = []
         self._progress = progress
         self._results: dict[str, TableComparison] = {}
         self._rounds = 0
@@ -54,9 +72,10 @@ class Verification:
             if is_transient(error):
                 raise
             return Answer(self.order.id, False, [one_line(f"The two sides could not be compared: {error}.")])
-        if self._remaining and self._rounds < MAX_ROUNDS:
+        if self._outdated and self._rounds < MAX_ROUNDS:
             return None
-        comparison = Comparison(list(self._results.values()))
+        comparison = Comparison(list(self._results.values()), self._schema_differences)
+        self._record_differences(comparison)
         return Answer(self.order.id, comparison.is_equal, comparison.lines())
 
     def cancel(self) -> None:
@@ -66,17 +85,36 @@ class Verification:
         with ExitStack() as resources:
             if (point := match(resources)) is None:
                 return
+            # The definitions ignore snapshots in part, so they are read while the mover changes none.
+            schema = SchemaComparison(point.snapshot, self._record.cluster, self._record.database)
             self._rounds += 1
             self._round = Future()
-            threading.Thread(target=self._compare, args=(self._round, resources.pop_all(), *point), daemon=True).start()
+            arguments = (self._round, resources.pop_all(), point, schema)
+            threading.Thread(target=self._run_round, args=arguments, daemon=True).start()
 
-    def _compare(self, result: Future[Comparison], resources: ExitStack, snapshot: Connection, ts: int) -> None:
-        record = self._record
+    def _run_round(
+        self, result: Future[Comparison], resources: ExitStack, point: MatchingPoint, schema: SchemaComparison
+    ) -> None:
         try:
-            with resources:
-                result.set_result(compare(snapshot, record.cluster, record.database, ts, self._remaining, self._show))
+            with resources, reading.holding(self._record.cluster, point.ts):
+                result.set_result(self._compare(point, schema))
         except Exception as error:  # the mover's thread raises it
             result.set_exception(error)
+
+    def _compare(self, point: MatchingPoint, schema: SchemaComparison) -> Comparison:
+        self._progress.activity = "comparing the schema"
+        differences = schema.differences(point.ts) + _sequence_differences(point)
+        sides = (point.snapshot, self._record.cluster, self._record.database, point.ts)
+        tables = list(filter(self._is_due, catalog.list_tables(point.snapshot)))
+        views = [view.table for view in catalog.materialized_views(point.snapshot) if view.is_populated]
+        results = compare(*sides, tables, self._show).tables
+        if self._rounds > 1:  # `compare` takes the tables of earlier rounds for strangers in the store
+            results = [result for result in results if result.table in self._outdated]
+        results += [compare_view(*sides, view, self._show) for view in filter(self._is_due, views)]
+        return Comparison(results, differences)
+
+    def _is_due(self, table: Table) -> bool:
+        return self._rounds == 1 or str(table) in self._outdated
 
     def _show(self, step: str, rows: int) -> None:
         if self._is_cancelled:
@@ -85,9 +123,33 @@ class Verification:
 
     def _collect(self, comparison: Comparison) -> None:
         self._round = None
-        compared = {str(table) for table in self._remaining}
-        for result in comparison.tables:
-            # A later round takes the tables of earlier ones for strangers in the store.
-            if result.table in compared or result.table not in self._results:
-                self._results[result.table] = result
-        self._remaining = [table for table in self._remaining if self._results[str(table)].is_outdated]
+        self._schema_differences = comparison.schema
+        # An outdated table that has no new result was dropped meanwhile.
+        self._results = {name: result for name, result in self._results.items() if not result.is_outdated}
+        self._results |= {result.table: result for result in comparison.tables}
+        self._outdated = {result.table for result in comparison.tables if result.is_outdated}
+
+    def _record_differences(self, comparison: Comparison) -> None:
+        """A table that could not be compared keeps its earlier verdict."""
+        state = self._record.state
+        differing = [
+            result.table
+            for result in comparison.tables
+            if result.differing_rows or (result.obstacle and result.table in state.differing_tables)
+        ]
+        if differing != state.differing_tables:
+            self._record.advance(replace(state, differing_tables=differing))
+
+
+def _sequence_differences(point: MatchingPoint) -> list[str]:
+    """Leaves out a sequence that only one side has, because the comparison of the schemas names it."""
+    in_store = {(value.schema, value.name): value for value in point.store_sequences}
+    return [
+        f"sequence {value.schema}.{value.name} is {_state(value)} at the source and {_state(other)} in the store"
+        for value in point.source_sequences
+        if (other := in_store.get((value.schema, value.name), value)) != value
+    ]
+
+
+def _state(value: SequenceValue) -> str:
+    return f"{value.last_value}{'' if value.is_called else ' (unused)'}"

@@ -16,17 +16,20 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from txstore.client import Cluster
+from txstore.errors import BadRequest
 from txstore.server.backups import dump, schema
 from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading
 from txstore.server.moving.changes import Table
 from txstore.server.moving.columns import source_columns
+from txstore.server.moving.source import views
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.snapshots import SnapshotOutdated, copy_rows
 from txstore.wording import counted
@@ -82,18 +85,22 @@ class TableComparison:
 
 @dataclass
 class Comparison:
-    """The result for all tables."""
+    """The result for all tables, and the differences of the `schema`, which include the values of sequences."""
 
     tables: list[TableComparison]
+    schema: list[str] = field(default_factory=list)
 
     @property
     def is_equal(self) -> bool:
-        return all(table.is_equal for table in self.tables)
+        return all(table.is_equal for table in self.tables) and not self.schema
 
     def lines(self) -> list[str]:
         """Returns the report for the terminal. The tables that need attention come last, before the verdict."""
         tables = sorted(self.tables, key=lambda table: not table.is_equal)
-        return [*(one_line(line) for table in tables for line in table.lines()), self._verdict()]
+        lines = [line for table in tables for line in table.lines()]
+        lines.append(f"The schema: {'DIFFERENT' if self.schema else 'equal'}")
+        lines += [f"  {difference}" for difference in self.schema]
+        return [*map(one_line, lines), self._verdict()]
 
     def _verdict(self) -> str:
         total = counted(len(self.tables), "table")
@@ -104,6 +111,8 @@ class Comparison:
             findings.append(f"The two sides differ in {different:,} of {total}.")
         if left_out := sum(bool(table.obstacle) for table in self.tables):
             findings.append(f"{left_out:,} of {total} could not be compared.")
+        if self.schema:
+            findings.append(f"The schemas have {counted(len(self.schema), 'difference')}.")
         return " ".join(findings)
 
 
@@ -127,9 +136,21 @@ def compare(
             elif {column.name for column in definition.columns} != set(columns):
                 results.append(TableComparison(str(table), obstacle="the two sides have different columns"))
             else:
-                results.append(_Comparer(snapshot, cluster, database, ts, table, columns, show).run())
+                whole = replace(table, columns=tuple(columns))
+                results.append(_Comparer(partial(copy_rows, snapshot), cluster, database, ts, whole, show).run())
     results += [TableComparison(".".join(name), obstacle="only the store has it") for name in sorted(in_store)]
     return Comparison(results)
+
+
+def compare_view(
+    snapshot: Connection, cluster: Cluster, database: str, ts: int, view: Table, show: Show
+) -> TableComparison:
+    """Works like `compare`, for one materialized view that is populated at the source."""
+    try:
+        with source_errors(), reading.holding(cluster, ts):
+            return _Comparer(partial(views.read_rows, snapshot), cluster, database, ts, view, show).run()
+    except BadRequest as error:  # the store lacks the view, a column, or the rows
+        return TableComparison(str(view), obstacle=f"the store reports: {error.info.message}")
 
 
 class _Summary(NamedTuple):
@@ -143,26 +164,25 @@ _SummedRow = tuple[_Summary, ...]
 
 
 class _Comparer:
-    """Compares the `columns` of one table."""
+    """Compares the columns of one table, which `read_source` reads at the source."""
 
     def __init__(
         self,
-        snapshot: Connection,
+        read_source: Callable[[Table], Generator[Values]],
         cluster: Cluster,
         database: str,
         ts: int,
         table: Table,
-        columns: list[str],
         show: Show,
     ) -> None:
-        self._snapshot = snapshot
+        self._read_source = read_source
         self._cluster = cluster
         self._database = database
         self._ts = ts
         self._table = table
-        self._columns = columns
+        self._columns = table.columns
         self._show = show
-        self._key = [columns.index(column) for column in table.key or columns]
+        self._key = [table.columns.index(column) for column in table.key or table.columns]
 
     def run(self) -> TableComparison:
         name = str(self._table)
@@ -181,15 +201,12 @@ class _Comparer:
         """Yields the rows of one side, each after its bucket."""
         step = one_line(f"{activity} {self._table} in {side.value}")
         self._show(step, 0)
-        rows = self._source_rows() if side is Side.SOURCE else self._store_rows()
+        rows = self._read_source(self._table) if side is Side.SOURCE else self._store_rows()
         with closing(rows):
             for count, row in enumerate(rows, 1):
                 yield zlib.crc32(msgspec.msgpack.encode([row[position] for position in self._key])) % BUCKETS, row
                 if count % SHOW_EVERY_ROWS == 0:
                     self._show(step, count)
-
-    def _source_rows(self) -> Generator[Values]:
-        yield from copy_rows(self._snapshot, replace(self._table, columns=tuple(self._columns)))
 
     def _store_rows(self) -> Generator[Values]:
         name = (self._table.schema, self._table.name)

@@ -8,6 +8,7 @@ import shlex
 import signal
 import sys
 import time
+from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
@@ -33,15 +34,17 @@ from txstore.server.moving.errors import MoveError, PasswordMissing
 from txstore.server.moving.findings import listed
 from txstore.server.moving.mover import Mover, Terminal, refusal
 from txstore.server.moving.record import Action, Answer, Identity, Phase, Progress, Record, State, Summary, summaries
+from txstore.server.moving.roles import RolePlan, read_roles
 from txstore.server.moving.source import catalog, publication
 from txstore.server.moving.source.address import Source
 from txstore.server.operations import audit
 
 LOG_EVERY_S = 10.0  # without a terminal, the progress is printed this often
 SOURCE_HELP = "such as postgresql://USER@HOST/DATABASE; give the password in PGPASSWORD or ~/.pgpass"
+MAP_ROLE_HELP = "gives the rights of the source's ROLE to the store's role NAME, which may exist; can be repeated"
 
 HELP_TEXTS = {
-    Action.VERIFY: "Compare every table on both sides, while writes go on.",
+    Action.VERIFY: "Compare the schema and every table on both sides, while writes go on.",
     Action.CUTOVER: "Stop the writes at the source, and open the store for them.",
     Action.BACK: "Stop the writes in the store, and give them back to the source.",
     Action.FINISH: "Stay in the store, and give up the way back.",
@@ -55,6 +58,8 @@ QUESTIONS = {
     Action.FINISH: "The source will get no more changes, so there will be no way back. Finish?",
     Action.ABANDON: "This drops the database {database} in the store, and removes the move from the source. Abandon?",
 }
+
+RolePairs = list[tuple[str, str]]
 
 
 class _OrderFailed(BadRequest):
@@ -89,10 +94,16 @@ class Command(BaseCommand):
         starting.add_argument(
             "--jobs", type=bulk.positive, default=DEFAULT_CONCURRENCY, help="tables at once (default: %(default)s)"
         )
+        for subparser in (checking, starting):
+            subparser.add_argument(
+                "--map-role", action="append", default=[], type=_role_pair, metavar="ROLE=NAME", help=MAP_ROLE_HELP
+            )
         add("status", self._status, "Show the phase, the progress and the lag of each move.", False)
         for action, text in HELP_TEXTS.items():
             ordering = add(action, self._order, text, action in QUESTIONS)
             ordering.set_defaults(action=action, without_source=False)
+            if action == Action.CUTOVER:
+                ordering.add_argument("--accept-differences", action="store_true", help="even if the sides differ")
             if action in (Action.FINISH, Action.ABANDON):
                 ordering.add_argument("--without-source", action="store_true", help="if the source is gone for good")
 
@@ -108,22 +119,25 @@ class Command(BaseCommand):
             message = f"Stopped. `{MANAGE} move status` shows where the move stands."
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
 
-    def _check(self, cluster: Cluster, *, address: str, database: str, **_: Any) -> None:
+    def _check(self, cluster: Cluster, *, address: str, database: str, map_role: RolePairs, **_: Any) -> None:
         source = Source(address)
-        with _live_line(_error_console()) as show:
-            report = check.check(cluster, source, database or _database_of(source), show)
+        report = _checked(cluster, source, database or _database_of(source), dict(map_role))
         self._print(report.lines())
         if report.obstacles:
             raise SystemExit(1)
 
-    def _start(self, cluster: Cluster, *, address: str, database: str, yes: bool, jobs: int, **_: Any) -> None:
+    def _start(
+        self, cluster: Cluster, *, address: str, database: str, yes: bool, jobs: int, map_role: RolePairs, **_: Any
+    ) -> None:
         source = Source(address)
         moves = [move for move in summaries(cluster) if move.identity.source == source.address]
         database = database or (moves[0].database if moves else _database_of(source))
         record = Record(cluster, database)
-        identity = record.read(Identity) or self._create(record, source, yes)
+        identity = record.read(Identity) or self._create(record, source, dict(map_role), yes)
         if identity.source != source.address:
             raise MoveError(f"the database {database} is being moved from another address: {identity.source}")
+        if map_role and dict(map_role) != identity.roles:
+            raise MoveError("the move has begun with other roles: leave out --map-role, or abandon it and start again")
         if (state := record.read(State)) is not None and state.phase == Phase.RETURNED:
             advice = f"To move it again, first drop the store's outdated copy with `{MANAGE} move abandon`"
             raise MoveError(f"the database {database} has gone back to the source. {advice}")
@@ -132,15 +146,13 @@ class Command(BaseCommand):
             Mover(record, source, identity, terminal, jobs).run()
         self._print([f"The move of {database} has ended.", *_next_commands(record)])
 
-    def _create(self, record: Record, source: Source, yes: bool) -> Identity:
-        with _live_line(_error_console()) as show:
-            obstacles = check.check(record.cluster, source, record.database, show).obstacles
-        if obstacles:
+    def _create(self, record: Record, source: Source, mapped: dict[str, str], yes: bool) -> Identity:
+        if obstacles := _checked(record.cluster, source, record.database, mapped).obstacles:
             self._print([one_line(str(obstacle)) for obstacle in obstacles])
             raise MoveError(f"the move cannot start. {UNCHANGED}")
         with closing(source.connect()) as connection:
             tables = [one_line(str(table)) for table in catalog.tables_without_identity(connection)]
-            identity = Identity(publication.new_name(), source.address, catalog.database_id(connection))
+            identity = Identity(publication.new_name(), source.address, catalog.database_id(connection), mapped)
         lines = [f"This adds a publication, a replication slot and a schema named {identity.name} to the source."]
         if tables:
             lines.append(f"It sets REPLICA IDENTITY FULL there until the move ends, for: {listed(tables)}.")
@@ -148,6 +160,7 @@ class Command(BaseCommand):
         if not yes:
             confirm("\n".join(lines))
         what = f"move start {shlex.quote(source.address)} --database {record.database}"
+        what += "".join(f" --map-role {shlex.quote('='.join(pair))}" for pair in mapped.items())
         audit.logged(what, getpass.getuser(), Via.COMMAND, lambda: record.create(identity), lambda _: "has begun")
         return identity
 
@@ -156,7 +169,15 @@ class Command(BaseCommand):
         self._print([one_line(line) for move in moves for line in status.describe(move)] or ["There is no move."])
 
     def _order(
-        self, cluster: Cluster, *, action: Action, database: str, without_source: bool, yes: bool = False, **_: Any
+        self,
+        cluster: Cluster,
+        *,
+        action: Action,
+        database: str,
+        without_source: bool,
+        yes: bool = False,
+        accept_differences: bool = False,
+        **_: Any,
     ) -> None:
         move = _chosen(cluster, database)
         record = Record(cluster, move.database)
@@ -184,7 +205,7 @@ class Command(BaseCommand):
                 if without_source:
                     orders.end_without_source(record, action)
                     return [f"The move has ended. {_leftovers(move.identity.name)}"]
-                answer = self._carry_out(record, move.identity, action)
+                answer = self._carry_out(record, move.identity, action, accept_differences)
             except MoveError as error:
                 raise _OrderFailed(str(error)) from None
             if not answer.is_success:
@@ -192,19 +213,37 @@ class Command(BaseCommand):
             return answer.lines + _afterwards(record, move, action)
 
         what = f"move {action} --database {move.database}{' --without-source' if without_source else ''}"
+        what += " --accept-differences" if accept_differences else ""
         try:
             self._print(audit.logged(what, getpass.getuser(), Via.COMMAND, act, " ".join))
         except _OrderFailed as error:
             raise MoveError(error.reason) from None
 
-    def _carry_out(self, record: Record, identity: Identity, action: Action) -> Answer:
+    def _carry_out(
+        self, record: Record, identity: Identity, action: Action, accepts_differences: bool = False
+    ) -> Answer:
         _treat_signals_as_ctrl_c()  # so a side gets its writes back first
         with _terminal() as terminal:
-            return orders.carry_out(record, identity, action, terminal)
+            return orders.carry_out(record, identity, action, terminal, accepts_differences)
 
     def _print(self, lines: list[str]) -> None:
         self.stdout.write("\n".join(lines))
         self.stdout.flush()
+
+
+def _role_pair(text: str) -> tuple[str, str]:
+    role, _, name = text.partition("=")
+    if not role or not name:
+        raise ArgumentTypeError("give the source's role and its name in the store, as in app=shop_app")
+    return role, name
+
+
+def _checked(cluster: Cluster, source: Source, database: str, mapped: dict[str, str]) -> check.CheckReport:
+    with _live_line(_error_console()) as show:
+        report = check.check(cluster, source, database, show)
+    with closing(source.connect()) as connection:
+        report.obstacles += RolePlan(read_roles(connection), database, mapped).obstacles()
+    return report
 
 
 def _treat_signals_as_ctrl_c() -> None:

@@ -8,7 +8,6 @@ from typing import NamedTuple
 from psycopg.sql import Identifier
 
 from txstore.server.moving.changes import SequenceValue, Table
-from txstore.server.moving.errors import MoveError, SourceUnavailable
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.names import NAME_PATTERN
 from txstore.server.moving.source.owners import run_as_owner
@@ -22,8 +21,11 @@ USER_RELATIONS = f"""SELECT class.*, schema.nspname, format('%I.%I', schema.nspn
                       WHERE classid = 'pg_class'::regclass AND objid = class.oid AND deptype = 'e')"""
 
 # A key is the index that the stream identifies rows by, if that is usable. With REPLICA IDENTITY FULL the stream has
-# all old values, so any usable index will do, and `publish` does not change the choice. A deferrable index is not
-# usable, because it allows duplicates within a transaction. Neither is one with generated columns, which a Table lacks.
+# all old values, so any usable index will do, and `publish` does not change the choice. An index is not usable if:
+# - it allows duplicates, as an invalid, a partial or a deferrable one does;
+# - it has expressions or generated columns, which a Table lacks;
+# - a column may have NULLs, as it still does under NOT NULL … NOT VALID;
+# - it compares otherwise than the way back, which uses a B-tree's equality and the column's collation.
 _TABLES = f"""
 SELECT relation.oid, nspname, relname,
        ARRAY(SELECT attname::text FROM pg_attribute
@@ -36,10 +38,14 @@ LEFT JOIN LATERAL (
     FROM pg_index
     CROSS JOIN unnest(indkey::int2[]) WITH ORDINALITY AS part (number, position)
     JOIN pg_attribute ON attrelid = indrelid AND attnum = number
+    LEFT JOIN pg_collation own ON own.oid = attcollation
+    LEFT JOIN pg_constraint unchecked
+        ON conrelid = indrelid AND contype = 'n' AND NOT convalidated AND conkey[1] = attnum
     WHERE indrelid = relation.oid AND position <= indnkeyatts
-      AND indisunique AND indimmediate AND indisvalid AND indpred IS NULL AND indexprs IS NULL
+      AND indisunique AND indimmediate AND indisvalid AND NOT indisexclusion AND indpred IS NULL AND indexprs IS NULL
     GROUP BY indexrelid, indisprimary, indisreplident
-    HAVING bool_and(attnotnull AND attgenerated = '')
+    HAVING bool_and(attnotnull AND unchecked.oid IS NULL AND attgenerated = ''
+                    AND (own.collisdeterministic IS NOT false OR indcollation[position - 1] = attcollation))
     ORDER BY indisreplident DESC, indisprimary DESC, indexrelid LIMIT 1
 ) key ON true
 WHERE relkind = 'r' ORDER BY nspname, relname"""
@@ -56,21 +62,25 @@ SELECT min(oid), string_agg(format('SELECT %L, %L, last_value, is_called FROM %s
 FROM ({USER_RELATIONS}) relation WHERE relkind = 'S' GROUP BY relowner"""
 _SET_SEQUENCES = """SELECT setval(name::regclass, last_value, is_called)
     FROM unnest(%s::text[], %s::bigint[], %s::boolean[]) AS wanted (name, last_value, is_called)"""
-# A view reads all that the views below it read, and those too. So it comes after them if the count gives the order.
-_POPULATED_VIEWS = f"""
-WITH RECURSIVE views AS (SELECT oid, sql_name FROM ({USER_RELATIONS}) relation WHERE relkind = 'm' AND relispopulated),
-reads (view, relation) AS (
-    SELECT oid, oid FROM views
-    UNION
-    SELECT view, refobjid FROM reads
-    JOIN pg_rewrite rule ON ev_class = relation AND ev_type = '1'
-    JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = rule.oid AND refclassid = 'pg_class'::regclass)
-SELECT sql_name FROM views JOIN reads ON view = oid GROUP BY sql_name ORDER BY count(*), sql_name"""
-# A view's query and the functions that it calls expect the settings of the database, and not those of a mover.
-_USUAL_SETTINGS = "; ".join(
-    f"SET LOCAL {setting} TO DEFAULT"
-    for setting in ("search_path", "TimeZone", "DateStyle", "IntervalStyle", "lc_monetary", "row_security")
-)
+# The store may have dropped a sequence, or widened its bounds, since the source last followed its schema.
+_SET_FITTING_SEQUENCES = """SELECT setval(seqrelid, least(greatest(last_value, seqmin), seqmax), is_called)
+    FROM unnest(%s::text[], %s::bigint[], %s::boolean[]) AS wanted (name, last_value, is_called)
+    JOIN pg_sequence ON seqrelid = to_regclass(name)"""
+# Each REFRESH writes the view's row in pg_class, even a concurrent one.
+_MATERIALIZED_VIEWS = f"""
+SELECT oid, nspname, relname,
+       ARRAY(SELECT attname::text FROM pg_attribute
+             WHERE attrelid = relation.oid AND attnum > 0 AND NOT attisdropped ORDER BY attnum),
+       relispopulated, (SELECT xmin::text FROM pg_class WHERE oid = relation.oid) || ' ' || relfilenode
+FROM ({USER_RELATIONS}) relation WHERE relkind = 'm' ORDER BY nspname, relname"""
+
+
+class MaterializedView(NamedTuple):
+    """A materialized view, which is read like a `table` without a key. Its `version` changes whenever its rows do."""
+
+    table: Table
+    is_populated: bool
+    version: str
 
 
 class TableSize(NamedTuple):
@@ -122,25 +132,17 @@ def read_sequences(conn: Connection) -> list[SequenceValue]:
 
 
 @source_errors()
-def set_sequences(conn: Connection, values: Iterable[SequenceValue]) -> None:
+def set_sequences(conn: Connection, values: Iterable[SequenceValue], is_strict: bool = True) -> None:
+    """Unless it `is_strict`, it skips a sequence that the source lacks, and keeps each value within its bounds."""
     values = list(values)
     names = [Identifier(value.schema, value.name).as_string() for value in values]
-    conn.execute(_SET_SEQUENCES, [names, [value.last_value for value in values], [value.is_called for value in values]])
+    params = [names, [value.last_value for value in values], [value.is_called for value in values]]
+    conn.execute(_SET_SEQUENCES if is_strict else _SET_FITTING_SEQUENCES, params)
 
 
 @source_errors()
-def populated_views(conn: Connection) -> list[str]:
-    """Returns the SQL names of the materialized views that are populated, each after those that it reads."""
-    return [view for (view,) in conn.execute(_POPULATED_VIEWS)]
-
-
-def refresh_views(conn: Connection) -> None:
-    """Refreshes the materialized views that are populated. It works behind the fence, and waits for their readers."""
-    for view in populated_views(conn):
-        try:
-            with source_errors():
-                conn.execute(f"{_USUAL_SETTINGS}; REFRESH MATERIALIZED VIEW {view}")
-        except SourceUnavailable:
-            raise
-        except MoveError as error:
-            raise MoveError(f"{view} was not refreshed, because {error}") from error
+def materialized_views(conn: Connection) -> list[MaterializedView]:
+    return [
+        MaterializedView(Table(oid, schema, name, tuple(columns), ()), is_populated, version)
+        for oid, schema, name, columns, is_populated, version in conn.execute(_MATERIALIZED_VIEWS)
+    ]

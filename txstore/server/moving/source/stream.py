@@ -4,7 +4,12 @@ It follows the chapter "Streaming Replication Protocol" of PostgreSQL's manual. 
 this module uses its wrapper of libpq. It reads from the socket only when no whole message is buffered, which bounds its
 memory by the largest row.
 
-*Invariant*: the slot moves only to positions that `acknowledge` was given.
+*Invariants*:
+
+- The slot moves only to positions that `acknowledge` was given.
+- The stream never counts as a synchronous standby. PostgreSQL takes any client for one that reports a flushed position
+  and matches synchronous_standby_names (syncrep.c), and only that position moves a slot that is in use. So while that
+  setting matches, the stream reports none. Instead it stops now and then, moves the slot by SQL, and starts again.
 """
 
 from __future__ import annotations
@@ -12,7 +17,6 @@ from __future__ import annotations
 import select
 import time
 from collections.abc import Iterable
-from contextlib import closing
 from struct import Struct
 from typing import NamedTuple, Self
 
@@ -32,12 +36,19 @@ __all__ = ["Begin", "ChangeStream", "Commit", "Event", "Reached"]
 
 _PING_S = 0.04
 _REPEAT_REACHED_S = 1.0
+_SHORTEST_RUN_S = 2.0  # between two restarts
+_RUN_PER_RESTART = 20  # a restart reads the log that the slot keeps, so a slow one is rare
+_POSTPONED_S = 30.0
 _DATA = ord("w")
 _DATA_HEADER_BYTES = 25
 _KEEPALIVE = Struct("!xQ8x?")  # the position, and whether the source wants a reply
 _STATUS = Struct("!cQQQq?")  # the received, flushed and applied positions, the time, and whether we want a reply
 _NO_LSN = 0
 _GENERATED = "SELECT attrelid, array_agg(attname::text) FROM pg_attribute WHERE attgenerated <> '' GROUP BY attrelid"
+_MAY_BE_SYNCHRONOUS = """SELECT strpos(names, '*') > 0 OR strpos(names, lower(current_setting('application_name'))) > 0
+    FROM lower(current_setting('synchronous_standby_names')) AS names"""
+_ADVANCE = """SELECT pg_replication_slot_advance(slot_name, %(lsn)s::pg_lsn) FROM pg_replication_slots
+    WHERE slot_name = %(name)s AND confirmed_flush_lsn < %(lsn)s::pg_lsn"""
 
 
 class Reached(NamedTuple):
@@ -66,23 +77,35 @@ class ChangeStream:
         self._is_in_transaction = False
         self._next_ping_at = 0.0
         self._repeat_reached_at = 0.0
+        self._acknowledged_lsn = _NO_LSN
+        self._next_restart_at = 0.0
 
     def __enter__(self) -> Self:
-        with source_errors(), closing(self._source.connect()) as conn:
-            release_slot(conn, self._name)
-            self._check_slot(conn)
-            self._check_publication(conn)
-            self._decoder = Decoder(self._tables, dict(conn.execute(_GENERATED).fetchall()))
+        self._sql_connection = self._source.connect()
+        try:
+            self._connect()
+        except BaseException:
+            self._sql_connection.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._connection.close()
+        self._sql_connection.close()
+
+    @source_errors()
+    def _connect(self) -> None:
+        conn = self._sql_connection
+        release_slot(conn, self._name)
+        self._check_slot(conn)
+        self._check_publication(conn)
+        self._decoder = Decoder(self._tables, dict(conn.execute(_GENERATED).fetchall()))
         self._connection = self._source.connect(is_replication=True)
         try:
             self._start()
         except BaseException:
             self._connection.close()
             raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._connection.close()
 
     def read(self, timeout_s: float) -> Event | None:
         """Returns the next event, or None after `timeout_s`. An idle stream repeats Reached once a second."""
@@ -98,8 +121,29 @@ class ChangeStream:
 
     @source_errors()
     def acknowledge(self, lsn: int) -> None:
-        """Lets the source forget the commits below `lsn`. No later stream can start below it."""
-        self._send_status(lsn, wants_reply=False)
+        """Lets the source forget the commits below `lsn`, now or later. No later stream can start below it."""
+        if self._sql_connection.execute(_MAY_BE_SYNCHRONOUS).fetchone() == (False,):
+            self._send_status(lsn, wants_reply=False)
+            self._send_status(_NO_LSN, wants_reply=False)  # the source forgets the position, as the setting may change
+        elif lsn > self._acknowledged_lsn and not self._is_in_transaction and time.monotonic() >= self._next_restart_at:
+            self._restart_with_slot_at(lsn)
+
+    def postpone_restart(self) -> None:
+        """Keeps `acknowledge` quick for a while, because writes are about to pause."""
+        self._next_restart_at = max(self._next_restart_at, time.monotonic() + _POSTPONED_S)
+
+    def _restart_with_slot_at(self, lsn: int) -> None:
+        started_at = time.monotonic()
+        self._connection.close()
+        release_slot(self._sql_connection, self._name)
+        try:
+            self._sql_connection.execute(_ADVANCE, {"name": self._name, "lsn": format_lsn(lsn)})
+        except ObjectInUse:
+            raise SourceUnavailable(f"another process has just taken the source's slot {self._name}") from None
+        self._acknowledged_lsn = lsn
+        self._connect()
+        now = time.monotonic()
+        self._next_restart_at = now + max(_SHORTEST_RUN_S, _RUN_PER_RESTART * (now - started_at))
 
     def _check_slot(self, conn: Connection) -> None:
         status = slot_status(conn, self._name)
