@@ -19,6 +19,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+import threading
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -41,6 +42,8 @@ KEPT_MARKER = "kept"  # and a kept decision has this
 NEVER = datetime(9999, 1, 1, tzinfo=UTC)  # when these two expire
 PAGE = 500  # the most rows that one request reads
 DELETE_BATCH_SIZE = 64
+
+_creation_locks: dict[int, threading.Lock] = {}  # by process id, because a fork may inherit one that is held
 
 Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
 DecisionKey = tuple[str, int]  # the primary key of a row: its id and its number
@@ -125,11 +128,20 @@ def prefix(cluster: Cluster) -> str:
     cluster_id = cluster.status(wide=False)["cluster_id"]
     if not cluster_id:
         raise Unavailable("the cluster has not begun its work yet; nothing happened")
+    if not _has_table(cluster):
+        # Schema changes take turns, even if the table exists by then. So only one of the first threads sends one.
+        with _creation_locks.setdefault(os.getpid(), threading.Lock()):
+            if not _has_table(cluster):
+                cluster.execute(library_sql.DECISION_CREATE)
+    return f"{GID_PREFIX}{cluster_id}:"
+
+
+def _has_table(cluster: Cluster) -> bool:
     try:
         cluster.table("txstore_decisions")
-    except NotFound:  # under load, CREATE TABLE waits for seconds, even if the table exists
-        cluster.execute(library_sql.DECISION_CREATE)
-    return f"{GID_PREFIX}{cluster_id}:"
+    except NotFound:
+        return False
+    return True
 
 
 @lru_cache(maxsize=1)
