@@ -35,7 +35,7 @@ from django.db import DatabaseError, Error, connections, transaction
 
 from txstore.atomic import commands, decisions, group_commit, recovery
 from txstore.atomic.backend import BackendBranch
-from txstore.atomic.barrier import ReadBarrier, mark
+from txstore.atomic.barrier import ReadBarrier
 from txstore.atomic.commands import Effects
 from txstore.atomic.databases import check_can_participate, is_backend, is_within_test, sqlstate
 from txstore.atomic.decisions import Branch, DecisionRef
@@ -185,7 +185,7 @@ def block(
             with _with_backend(backend_alias, others, scope, retry or RetryState()):
                 yield
         else:
-            with two_phase_commit(aliases, scope, ClientBranch(scope), retry or RetryState()):
+            with two_phase_commit(aliases, scope, ClientBranch(scope), retry or RetryState(), asks_sessions=True):
                 yield
     finally:
         _open.reset(token)
@@ -219,7 +219,7 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
     try:
         if others:
             with (
-                two_phase_commit(others, scope, store, retry) as barrier,
+                two_phase_commit(others, scope, store, retry, asks_sessions=True) as barrier,
                 store.running(scope, others[0]),
                 barrier.watching([backend_alias]),
             ):
@@ -239,17 +239,19 @@ def _with_backend(backend_alias: str, others: Sequence[str], scope: TxnScope, re
 
 @contextmanager
 def two_phase_commit(
-    aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState
+    aliases: Sequence[str], scope: TxnScope, store: StoreBranch, retry: RetryState, asks_sessions: bool = False
 ) -> Iterator[ReadBarrier]:
     """Runs the five steps in the module docstring. The body of the `with` statement is step 1.
 
-    `aliases` are the PostgreSQL databases, and `store` is the store's own part.
+    `aliases` are the PostgreSQL databases, and `store` is the store's own part. `asks_sessions` says that the thread
+    may hold locks on any of its connections (sessions.py).
     """
+    # This comes before the check, which connects. A new session holds no lock, and need not be asked.
+    barrier = ReadBarrier(aliases, scope, retry.label, asks_sessions)
     for alias in aliases:
         check_can_participate(alias, "distributed_atomic")
     recovery.watch()  # start it first, because the block may wait for rows that a dead process has locked
     branches = list[Branch]()
-    barrier = ReadBarrier(aliases, scope, retry.label)
     is_deciding = False
     try:
         with ExitStack() as transactions:
@@ -268,7 +270,7 @@ def two_phase_commit(
                     return
                 effects = _in_commit_order([*tracker.used, *aliases], store)
             hooks = _take_hooks(aliases)
-            _prepare(_to_prepare(effects, store), store, branches)
+            _prepare(_to_prepare(effects, store), store, barrier, branches)
             is_deciding = True
             if branches or store.participates:
                 if not _decide(branches, store):
@@ -280,6 +282,7 @@ def two_phase_commit(
             _finish(branches, decision=None)
             store.rollback()
         raise
+    barrier.note_unlocked(effects)
     _open.set(None)  # a hook may begin a new transaction, and must not join this one
     # Step 5: Django runs the hooks of all databases as if they belonged to the first.
     first = connections[aliases[0]]
@@ -310,7 +313,7 @@ def _to_prepare(effects: Mapping[str, Effects], store: StoreBranch) -> dict[str,
     return taking_part if is_written and len(taking_part) + store.participates > 1 else {}
 
 
-def _prepare(effects: Mapping[str, Effects], store: StoreBranch, branches: list[Branch]) -> None:
+def _prepare(effects: Mapping[str, Effects], store: StoreBranch, barrier: ReadBarrier, branches: list[Branch]) -> None:
     """Prepares the transaction in each of these databases (step 2). Raises BadRequest if one has no free slot.
 
     It adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens. In the
@@ -323,13 +326,13 @@ def _prepare(effects: Mapping[str, Effects], store: StoreBranch, branches: list[
     rows = {alias: decisions.new_row(decisions.user(library_cluster())) for alias in order}
     is_ordered = any(done.locks for done in effects.values())
     after = {alias: rows[before][1] for before, alias in pairwise(order) if is_ordered}
-    marks = {alias: mark(commands.with_xid(connections[alias], done)) for alias, done in effects.items()}
+    marks = barrier.marks({alias: commands.with_xid(connections[alias], done) for alias, done in effects.items()})
     for alias in sorted(order):  # snapshot.py locks in the same order
         connection = connections[alias]
         database = effects[alias].database
         branches.append(Branch(prefix, store.key, rows[alias], alias, database, decisions.now(), after.get(alias)))
         try:
-            commands.prepare(connection, branches[-1].name, [marks[other] for other in order if other != alias])
+            commands.prepare(connection, branches[-1].name, marks[alias])
         except DatabaseError as error:
             if sqlstate(error) not in NO_FREE_SLOT:
                 raise

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import Mock, patch
 
 import psycopg
-from django.db import connections
+from django.db import connections, transaction
 
 from tests.e2e.databases.atomic_cases import BOTH
 from tests.e2e.databases.atomic_effects import run
@@ -101,7 +104,11 @@ def a_block_asks_only_when_it_changes_the_database() -> None:
         ):
             for alias in aliases:
                 increment(alias, 303)
-        assert [call.args[0].alias for call in ask.call_args_list] == expected
+        assert [call.args[0].alias for call in ask.call_args_list] == expected, ask.call_args_list
+    balance("right", 303)  # any statement outside a block may leave a lock
+    with patch.object(commands, "ask", return_value=[]) as ask, distributed_atomic(using=BOTH):
+        increment("left", 303)
+    assert [call.args[0].alias for call in ask.call_args_list] == ["right"]
 
 
 def the_wait_leaves_the_transaction_as_it_was() -> None:
@@ -227,7 +234,7 @@ def fetched(sql: str) -> Iterator[object]:
 
 
 def a_named_lock_guards_a_database() -> None:
-    from txstore.atomic import commands, distributed_atomic
+    from txstore.atomic import distributed_atomic
     from txstore.conf import get_cluster
     from txstore.locks import locked
 
@@ -240,9 +247,62 @@ def a_named_lock_guards_a_database() -> None:
         run("right", "SELECT 1")
         with get_cluster().lock("guard"):
             assert read() == expected
-    with patch.object(commands, "ask") as ask:
-        read()
-    ask.assert_not_called()
+    with half_committed(307) as expected:
+        assert read() == expected - 1  # without a lock, it does not wait
+
+
+def increment_under(lock: str) -> None:
+    """Increments an account in both databases, in a block that has the lock in the way that `lock` names."""
+    from txstore.atomic import distributed_atomic
+
+    with ExitStack() as stack:
+        if lock.startswith("before, in "):
+            run(lock.rpartition(" ")[2], "SELECT pg_advisory_lock(308)")
+        elif lock == "around":
+            stack.enter_context(transaction.atomic("further"))
+            run("further", "SELECT pg_advisory_xact_lock(308)")
+        stack.enter_context(distributed_atomic(using=BOTH))
+        if lock.startswith("within, in "):
+            run("left", "SELECT 1")
+            run(lock.rpartition(" ")[2], "SELECT pg_advisory_lock(308)")
+        elif lock == "of the transaction":
+            run("left", "SELECT pg_advisory_xact_lock(308)")
+        for alias in BOTH:
+            increment(alias, 308)
+    for alias in (*BOTH, "further"):
+        run(alias, "SELECT pg_advisory_unlock_all()")
+
+
+def die_under(lock: str) -> None:
+    from txstore.atomic import commands
+
+    commands.finish = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
+    increment_under(lock)
+
+
+def a_lock_outside_the_block_outlasts_a_killed_holder() -> None:
+    """`further` is an alias of the database `left` that is part of no block."""
+    from txstore.atomic import recovery
+
+    before = [balance(alias, 308) for alias in BOTH]
+    pairs = [
+        ("before, in left", "before, in left"),
+        ("before, in further", "of the transaction"),
+        ("within, in left", "within, in further"),
+        ("around", "around"),
+    ]
+
+    def recover(_: float) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            list(pool.map(recovery.settle, BOTH, [0.0, 0.0]))  # the former holder is known to be dead
+            pool.submit(connections.close_all).result()
+
+    for count, (former, following) in enumerate(pairs, 1):
+        killed = subprocess.run([sys.executable, "-m", __spec__.name, "die_under", sys.argv[2], former], check=False)
+        assert killed.returncode == -signal.SIGKILL
+        with patch("txstore.atomic.barrier.time", Mock(wraps=time, sleep=recover)):
+            increment_under(following)
+        assert [balance(alias, 308) - 2 * count for alias in BOTH] == before, (former, following)
 
 
 def more_threads_than_sessions_all_commit() -> None:
@@ -266,8 +326,12 @@ CASES = [
     each_way_to_a_connection_passes_a_lock_on,
     a_running_statement_passes_its_locks_on,
     a_named_lock_guards_a_database,
+    a_lock_outside_the_block_outlasts_a_killed_holder,
 ]
 
 if __name__ == "__main__":
-    configure(**json.loads(sys.argv[2]))
-    next(case for case in [*CASES, more_threads_than_sessions_all_commit] if case.__name__ == sys.argv[1])()
+    settings = json.loads(sys.argv[2])
+    settings["databases"]["further"] = settings["databases"]["left"]
+    configure(**settings)
+    cases = {case.__name__: case for case in [*CASES, more_threads_than_sessions_all_commit, die_under]}
+    cases[sys.argv[1]](*sys.argv[3:])

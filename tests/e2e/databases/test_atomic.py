@@ -30,6 +30,7 @@ ESSENTIAL = (
     atomic_locks.two_databases_guard_each_other,
     atomic_locks.each_way_to_a_connection_passes_a_lock_on,
     atomic_locks.a_named_lock_guards_a_database,
+    atomic_locks.a_lock_outside_the_block_outlasts_a_killed_holder,
 )
 
 

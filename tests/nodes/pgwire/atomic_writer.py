@@ -79,6 +79,12 @@ def read_under_lock() -> None:
         print(billing.fetchone())
 
 
+def count_in_billing() -> None:
+    with connections["billing"].cursor() as billing:
+        billing.execute("SELECT count(*) FROM moves WHERE id = 'death with the lock of a session'")
+        print(billing.fetchone())
+
+
 def main(config: dict[str, Any]) -> None:
     store = {"ENGINE": "txstore.backend", "HOST": "127.0.0.1", "PORT": config["port"], "NAME": "moving"}
     store |= {"USER": "admin", "PASSWORD": config["password"]}
@@ -99,7 +105,13 @@ def main(config: dict[str, Any]) -> None:
         recovery.settle.__defaults__ = (0.0,)  # the former holder is known to be dead
         distributed_atomic(using=["default", "billing"])(read_under_lock)()
         return
-    if config["fault"] in ("death after the decision", "death with a lock"):
+    if config["fault"].endswith("the lock of a session"):
+        connections["default"].cursor().execute("SELECT pg_advisory_lock(9)")
+    if config["fault"] == "next holder of the lock of a session":
+        recovery.settle.__defaults__ = (0.0,)
+        distributed_atomic(using=["billing"])(count_in_billing)()
+        return
+    if config["fault"].startswith(("death after the decision", "death with")):
         commands.finish = die
     try:
         if config["fault"] == "the lock is lost":

@@ -80,3 +80,8 @@ def test_both_databases_commit_or_neither(server, billing: str, fault: str, outp
 def test_the_next_holder_of_a_lock_in_the_store_sees_what_a_dead_program_has_written(server, billing: str) -> None:
     assert run(server, billing, "death with a lock") == "died"
     assert run(server, billing, "next holder") == "(1,)"
+
+
+def test_the_next_holder_of_a_lock_from_before_the_block_waits_too(server, billing: str) -> None:
+    assert run(server, billing, "death with the lock of a session") == "died"
+    assert run(server, billing, "next holder of the lock of a session") == "(1,)"
