@@ -5,9 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from tests.sim.env.timeline import SECOND
-from tests.sim.lockstep import ADMIN_USER, OTHER_USERS, LockstepCluster, lockstep, roles_sql
+from tests.sim.lockstep import ADMIN_USER, OTHER_USERS, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
 from txstore.protocol import relay
+from txstore.protocol.requests import Request, Statement
 
 SETUP = (
     roles_sql(),
@@ -50,6 +51,23 @@ def test_drop_owned_aborts_its_role_and_lets_a_writer_of_what_it_revokes_commit(
         assert admin.run("DROP OWNED BY leaver") == ["DROP OWNED"]
         assert (leaver.run("COMMIT"), third.run("COMMIT")) == (["40001"], ["COMMIT"])
         assert admin.run(f"{MAY_READ}, to_regclass('owned'), count(*) FROM t") == [["f", None, "1"], "SELECT 1"]
+
+
+def test_drop_owned_aborts_nobody_for_the_other_statements_of_its_request() -> None:
+    setup = (*SETUP[:3], "GRANT ALL ON t TO staff", "CREATE TABLE owned (id int)", "ALTER TABLE owned OWNER TO app")
+    with lockstep(*setup) as cluster:
+        app = SimServer(cluster, 2).connect(replace(ACCOUNT, role_name="app", is_superuser=False), "txstore")
+        assert app.run("BEGIN; INSERT INTO t VALUES (1)") == ["BEGIN", "INSERT 0 1"]
+        client = Client(cluster, 1)
+        request = Request([Statement("DROP OWNED BY app"), Statement("ALTER TABLE t ADD n int")], 20_000)
+        answers: list[object] = []
+        client.driver.gateway.submit(request, 0, False, b"", lambda id: None, answers.append)
+        client.driver.wake()
+        cluster.run(3 * SECOND)
+        assert answers == []
+        assert app.run("COMMIT") == ["COMMIT"]
+        cluster.run(3 * SECOND)
+        assert app.run("SELECT to_regclass('owned'), n FROM t") == [[None, None], "SELECT 1"]
 
 
 def test_a_forced_drop_ends_no_session_unless_it_may_end_those_of_all_nodes() -> None:

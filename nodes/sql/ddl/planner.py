@@ -56,7 +56,7 @@ from nodes.sql.shard_map import ShardMap
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.namespaces import marker_name, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, StatementContext, TimeSettings
-from txstore.protocol.roles import NO_GRANTS
+from txstore.protocol.roles import ADMIN, NO_GRANTS
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_DEFINITION_BYTES = 256 << 10
@@ -452,7 +452,8 @@ def plan_drop_owned(request: DdlRequest, entries: Catalog, whole: DdlPlan, owner
     """Returns the next stage of a DROP OWNED BY the roles `owners`, whose `whole` effect is planned.
 
     Its revocations are a change of their own, so that they wait for no user of their objects. The drops follow, and
-    abort the transactions of these roles that keep them waiting.
+    abort the transactions of these roles and their members that keep them waiting, if the sender has the privileges of
+    those. So a group's member cannot abort the others.
     """
     fragment = whole.planned.fragment
     change = whole.planned.change
@@ -465,7 +466,12 @@ def plan_drop_owned(request: DdlRequest, entries: Catalog, whole: DdlPlan, owner
     ]
     if revoked:
         return DdlPlan(planned_change(request, entries, revoked, []), whole.changed, needs_staging=True)
-    fragment.revocation = _preempting(entries, fragment.locks, lambda roles: not owners.isdisjoint(roles))
+    sender = Roles(entries.table(ROLES_ENTRY)).within(request.context.role_id, entries.database)
+
+    def is_aborted(roles: frozenset[int]) -> bool:
+        return not owners.isdisjoint(roles) and (ADMIN in sender or roles <= sender)
+
+    fragment.revocation = _preempting(entries, fragment.locks, is_aborted)
     return whole
 
 

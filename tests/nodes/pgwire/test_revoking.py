@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from tests.support.sql_server import PASSWORD, SqlServer
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 
 Connection = psycopg.Connection[Any]
 MAY_READ = "SELECT has_table_privilege('leaver', 'granted', 'SELECT')"
@@ -108,3 +108,18 @@ def test_a_lock_on_all_names_does_not_hold_off_the_first_revoke_on_the_schema_pu
     with pytest.raises(psycopg.errors.SerializationFailure):
         leaver.execute("COMMIT")
     assert admin.execute("SELECT has_schema_privilege('leaver', 'public', 'USAGE')").fetchone() == (False,)
+
+
+def test_drop_owned_by_a_group_lets_only_a_superuser_abort_its_members(admin, leaver, bystander):
+    admin.execute("CREATE ROLE crew")
+    admin.execute("GRANT crew TO leaver, bystander")
+    eventually(lambda: admin.execute("SELECT pg_has_role('leaver', 'crew', 'USAGE')").fetchone() == (True,))
+    admin.execute("ALTER TABLE s.owned OWNER TO crew")
+    bystander.execute("BEGIN; INSERT INTO s.owned VALUES (1)")
+    leaver.execute("SET lock_timeout = '2s'")
+    with pytest.raises(psycopg.errors.LockNotAvailable):
+        leaver.execute("DROP OWNED BY crew")
+    bystander.execute("INSERT INTO s.owned VALUES (2)")
+    admin.execute("DROP OWNED BY crew")
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        bystander.execute("COMMIT")
