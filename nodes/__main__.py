@@ -61,6 +61,7 @@ def main() -> int:
     recovery.add_argument(
         "--unarchived", action="append", default=[], metavar="CLUSTER=N", help="the commits counted after that end"
     )
+    recovery.add_argument("--archived-access", type=Path, metavar="FILE", help="the last changes of access in there")
     recovery.add_argument("--restore-command", default="", help="restores the archive; `txstore recover` sets these")
     installer = commands.add_parser("install-postgres", help="install a node's PostgreSQL, and check that it starts")
     installer.add_argument("--download", type=Path, metavar="FOLDER", help="only save its packages, for use offline")
@@ -150,17 +151,22 @@ def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:
 
 def recover(configs: list[Config], arguments: argparse.Namespace) -> int:
     """Runs the command `recover` or `offer` for these stopped nodes, and returns the exit status."""
+    import msgspec
+
     from nodes.recovery.command import Options, Recovery, Source, offer
+    from txstore.protocol.revoked_access import LaterAccess
 
     if arguments.command == "offer":
         return offer(configs)
     config_option = [f"--config={arguments.config[0]}"] if arguments.config else []
+    access = arguments.archived_access.read_bytes() if arguments.archived_access else b"{}"
     options = Options(
         asks=not arguments.yes,
         skipped_values=arguments.skip_values,
         source=Source(arguments.source or Source.BEST),
         archived={cluster: int(ts) for cluster, ts in (pair.split("=") for pair in arguments.archived)},
         unarchived={cluster: int(commits) for cluster, commits in (pair.split("=") for pair in arguments.unarchived)},
+        archived_access=msgspec.json.decode(access, type=dict[str, LaterAccess]),
         restore_command=shlex.split(arguments.restore_command),
         serve_command=[sys.executable, "-m", "nodes", "serve", *config_option],
     )

@@ -18,6 +18,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -30,6 +31,7 @@ from pathlib import Path
 from typing import Any
 
 import apsw
+import msgspec
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
@@ -52,10 +54,9 @@ from nodes.storage.stores import SqliteStores
 from txstore.errors import AuthenticationFailed, Corrupt, ReplicaStopped, StoreError
 from txstore.protocol import ids
 from txstore.protocol.ids import node_names
+from txstore.protocol.revoked_access import ARCHIVE_LEAD_MS, LaterAccess
 
 Address = tuple[str, int]
-# The archive has no idempotency keys, and takes long to restore. So it is preferred only if it is this much newer.
-ARCHIVE_LEAD_MS = 60_000
 POLL_S = 0.2
 START_S = 120.0  # the node into which the archive is restored has this long to start
 OFFER = "`txstore recover --offer`"
@@ -83,7 +84,9 @@ class Options:
     If it `asks`, the operator must confirm the loss. Each sequence skips `skipped_values`, which the lost nodes may
     have handed out. `archived` has the last timestamp that the archive can restore, by cluster id in hexadecimal.
     `unarchived` has the number of commits that the archivers have counted after that.
-    `restore_command` restores the archive into the running node, and gets the options `--cluster` and `--time`.
+    `archived_access` has the changes of access in the archive's last ARCHIVE_LEAD_MS.
+    `restore_command` restores the archive into the running node, and gets the options `--cluster`, `--time` and
+    `--for-recovery`.
     `serve_command` runs the node, and gets the option `--alone`.
     """
 
@@ -92,6 +95,7 @@ class Options:
     source: Source = Source.BEST
     archived: Mapping[str, int] = field(default_factory=dict)
     unarchived: Mapping[str, int] = field(default_factory=dict)
+    archived_access: Mapping[str, LaterAccess] = field(default_factory=dict)
     restore_command: Sequence[str] = ()
     serve_command: Sequence[str] = ()
 
@@ -188,17 +192,19 @@ class Recovery:
                 return True
             uses_archive, report = self._confirm_loss(rebuild, identity)
             clock_ms = time.time_ns() // 1_000_000
+            later = rebuild.later_access(report.ts) if uses_archive else LaterAccess()
             if uses_archive:
                 records = rebuild.start_empty(clock_ms, report.ts)
             else:
-                records = rebuild.rewind(clock_ms, self._options.skipped_values)
+                archived = self._options.archived_access.get(identity.cluster_id.hex())
+                records = rebuild.rewind(clock_ms, self._options.skipped_values, archived)
             system = rebuild.system_configuration()
         # The new id extends the old one, so whoever meets both can tell which cluster was rebuilt from which.
         successor = replace(identity, cluster_id=identity.cluster_id + secrets.token_bytes(4))
         start = _new_start(survivors[0], successor, system, records)
         files.write_journal(self._data, start.records)
         if uses_archive:
-            self._restore(identity, successor, report.ts)
+            self._restore(identity, successor, report.ts, later)
             self._check_silent(rebuild, identity)  # a restore may take hours
         files.commit(self._data, start, report.full_text())
         files.install(self._data)
@@ -375,8 +381,10 @@ class Recovery:
 
     # -- the archive
 
-    def _restore(self, old: ClusterIdentity, new: ClusterIdentity, ts: int) -> None:
+    def _restore(self, old: ClusterIdentity, new: ClusterIdentity, ts: int, later: LaterAccess) -> None:
         """Runs the node on the empty stores in `rebuilding`, and has the archive restored into it as of `ts`.
+
+        `later` is what the survivors know of the access after that.
 
         The restore may still fail, so nobody else may meet this node. An application would see half of the data and
         lose its commits, and a node of the old cluster would shut itself out for good.
@@ -399,7 +407,11 @@ class Recovery:
                     raise Refused(f"{self._name} does not start:\n{(work / 'log').read_text()[-2_000:]}")
                 time.sleep(POLL_S)
             command = [*self._options.restore_command, f"--cluster={old.cluster_id.hex()}", f"--time={ts}"]
-            if subprocess.call(command, env=os.environ | {"TXSTORE_NODES_AT": where}, preexec_fn=end_with_us):
+            with tempfile.NamedTemporaryFile(dir=work) as file:
+                Path(file.name).write_bytes(msgspec.json.encode(later))
+                command.append(f"--for-recovery={file.name}")
+                status = subprocess.call(command, env=os.environ | {"TXSTORE_NODES_AT": where}, preexec_fn=end_with_us)
+            if status:
                 raise Refused(f"The archive could not be restored. Remove the cause, and try again. {OTHER_WAYS}")
         finally:
             node.terminate()

@@ -11,7 +11,7 @@ simulator runs it too.
 
 *Invariants*: a rewound cluster has exactly the commits at or below the timestamp, which are a prefix of the serial
 order. The oracle, the sequences and the catalog version continue beyond every value of which a survivor knows.
-One further commit takes away the access of users and tokens that has ended since (access.py).
+One further commit takes away the access that has ended since (access.py).
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from nodes.core.txn.entries import (
     decode_prepared,
     encode,
 )
-from nodes.recovery.access import SharedState
+from nodes.recovery.access import SharedState, Write, final_entries, later_definitions, revoke_grants
 from nodes.recovery.survivor import StoppedReplica, Survivor, UnusableReplica
 from nodes.sql import sequences
 from nodes.sql.databases import all_databases, database_def
@@ -55,6 +55,7 @@ from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.store import SqliteStore
 from txstore.protocol import ids
 from txstore.protocol.namespaces import first_name, namespace_of
+from txstore.protocol.revoked_access import LaterAccess
 from txstore.protocol.roles import STATE_TABLE
 
 MARGIN_MS = RESERVATION_MS + 2_000  # how far the lost oracle may have been ahead of this node's clock
@@ -89,7 +90,8 @@ class Rebuild:
         self._known_splits = {shard: ts for survivor in survivors for shard, ts in survivor.point.splits.items()}
         self._unsplit = ShardMap(self._identity.shards)
         self._coordinators = [name for name in initial_configurations(self._identity) if name[0] == "c"]
-        self._tails = list(self._unapplied_entries())
+        self._logs = list(self._unapplied_entries())
+        self._tails = [entry for log in self._logs for entry in log]
         shards_ts = min(self._closed_ts(SYSTEM_SHARD), *map(self._covered_ts, self._unsplit.live))
         needed_ts = min(shards_ts, self.newest_commit_ts()) - at_ms(MAX_COORDINATOR_LAG_MS)
         self.forgotten = [name for name in self._coordinators if self._closed_ts(name) <= max(0, needed_ts)]
@@ -126,12 +128,12 @@ class Rebuild:
             configurations.append(self._replicas[SYSTEM_SHARD].configuration)
         return reduce(newer, configurations).members.membership
 
-    def _unapplied_entries(self) -> Iterator[Any]:
-        """Yields the entries of all survivors' logs that the chosen replicas have not applied."""
+    def _unapplied_entries(self) -> Iterator[list[Any]]:
+        """Yields, for each log of each survivor, the entries that the chosen replicas have not applied."""
         for survivor in self._survivors:
             for name in survivor.replicas():
                 applied = self._replicas[name].store.applied if name in self._replicas else 0
-                yield from survivor.entries_after(name, applied)
+                yield list(survivor.entries_after(name, applied))
 
     def _closed_ts(self, group: str) -> int:
         return self._replicas[group].closed_ts if group in self._replicas else 0
@@ -223,21 +225,29 @@ class Rebuild:
                 tables[txn].add(names[table])
         return tables
 
-    def changed_privileges(self, ts: int) -> list[str]:
-        """Returns the names of the objects whose owner or privileges are known to have changed after `ts`."""
-        earlier = self._entries_at(ts)
-        changed = set[str]()
-        for entry in [entry for engine in self._shards().values() for entry in engine.tables()]:
-            old = earlier.get(entry.name)
-            if old is not None and entry.version > old.version and entry.privileges != old.privileges:
-                changed.add(entry.name)
-        return sorted(changed)
+    def later_access(self, ts: int) -> LaterAccess:
+        """Returns what the survivors know of the definitions after `ts`, and of the newest users and tokens."""
+        engines = list(self._shards().values())
+        writes = self._unapplied_writes(ts)
+        later = LaterAccess(later_definitions(engines, writes, ts))
+        if table := next(filter(None, (engine.table_named(STATE_TABLE) for engine in engines)), None):
+            newest_map = reduce(ShardMap.after_split, sorted(self._known_splits), self._unsplit)
+            closed_ts = {name: self._closed_ts(name) for name in self._shards()}
+            later.kinds = self._shared_state(table, newest_map).newest(closed_ts, writes)
+        return later
 
-    def _entries_at(self, ts: int) -> dict[str, TableDef]:
-        """Returns the catalog at `ts` by name, or the oldest one that `s0` has kept. It is empty if `s0` is lost."""
-        if (system := self._shards().get(SYSTEM_SHARD)) is None:
-            return {}
-        return {entry.name: entry for entry in system.tables_at(max(ts, system.watermarks.horizon))}
+    def _unapplied_writes(self, ts: int) -> list[Write]:
+        """Returns the changes that may have committed after `ts`, and are only prepared or logged, oldest first."""
+        engines = self._shards().values()
+        entries: list[Any] = [decode_prepared(record) for engine in engines for _, record in engine.prepared()]
+        entries += [entry for log in self._logs for entry in final_entries(log)]
+        commits = self.lost_after(ts)
+        for entry in [entry for entry in entries if isinstance(entry, PrepareTxn) and commits.get(entry.txn) == 0]:
+            has_ended = any(engine.outcome(entry.txn, home) for engine in engines for home in (False, True))
+            if not has_ended:  # it holds its locks, so any other change of the same objects is later
+                commits[entry.txn] = max(ts, entry.min_commit_ts) + 1
+        writes = [Write(commits[entry.txn], entry) for entry in entries if commits.get(entry.txn)]
+        return sorted(writes, key=lambda write: write.ts)
 
     def _commits_in_tails(self) -> dict[bytes, int]:
         commits = [entry for entry in self._tails if isinstance(entry, CommitTxn | EndTxn | DecideTxn)]
@@ -264,20 +274,19 @@ class Rebuild:
 
     # -- the new cluster
 
-    def rewind(self, clock_ms: int, skipped_values: int) -> list[bytes]:
+    def rewind(self, clock_ms: int, skipped_values: int, archived: LaterAccess | None = None) -> list[bytes]:
         """Rewinds all stores to `ts`, and returns the groups' records for a new journal.
 
         `clock_ms` is the current wall time. Each sequence skips `skipped_values`, which the lost nodes may have handed
-        out.
+        out. `archived` is what the archive knows of later changes of access.
         """
         assert not self.obstacle, f"the cluster cannot be rewound: {self.obstacle}"
         # What must not go back is collected before any store changes.
         reserved = self._reserved_ts(clock_ms)
         catalog_version = max(engine.catalog_version for engine in self._shards().values())
         drawn = self._sequence_rows()
-        state_table = self._entries_at(self.ts).get(STATE_TABLE)
-        newest_map = reduce(ShardMap.after_split, sorted(self._known_splits), self._unsplit)
-        newest_state = self._shared_state(state_table, newest_map).rows() if state_table else {}
+        later = self.later_access(self.ts)
+        later.add(archived or LaterAccess())
         for name in [name for name in self._replicas if not self._is_used(name)]:
             self._drop(name)
         for name, engine in self._shards().items():
@@ -285,8 +294,13 @@ class Rebuild:
             for table in engine.tables():
                 if table.kind == EntryKind.SEQUENCE and sequences.shard_of(table, self._map) == name:
                     _advance_sequence(engine, table, drawn[table.id], skipped_values, reserved)
-        if state_table:
-            self._shared_state(state_table, self._map).revoke(newest_state, reserved)
+        if state_table := self._shards()[SYSTEM_SHARD].table_named(STATE_TABLE):
+            self._shared_state(state_table, self._map).revoke(later.rows(), reserved)
+        revoke_grants(
+            {name: self._shards()[name] for name in (SYSTEM_SHARD, *self._map.names)},
+            [version for version in later.definitions if version.ts > self.ts],
+            reserved,
+        )
         for store in self._decisions():
             rewind.rewind_decisions(store, self.ts, reserved)
         for name in self.forgotten:

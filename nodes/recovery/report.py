@@ -10,6 +10,9 @@ from txstore.protocol import ids
 from txstore.protocol.ids import node_names
 
 SHOWN_TXNS = 10
+_ACCESS = (
+    "Access that was taken away later stays away, unless only the lost nodes knew of that. Check the latest changes."
+)
 
 
 class LossReport:
@@ -29,7 +32,7 @@ class LossReport:
         self._summary = [f"Warning: {warning}." for warning in rebuild.warnings]
         self._summary += self._source(rebuild, uses_archive, archived_ts)
         self._summary.append("All later transactions will be lost, even if they were acknowledged.")
-        self._summary += _access_lines(uses_archive, rebuild.changed_privileges(self.ts))
+        self._summary.append(_ACCESS)
         if (newest_ts := max([rebuild.newest_commit_ts(), *lost.values()])) > self.ts:
             seconds = ((newest_ts >> 16) - (self.ts >> 16)) / 1000
             self._summary.append(f"Commits went on for at least {seconds:,.1f} s, until {time_of(newest_ts)}.")
@@ -71,16 +74,6 @@ class LossReport:
 
     def full_text(self) -> str:
         return "".join(f"{line}\n" for line in self._summary + self._txns)
-
-
-def _access_lines(uses_archive: bool, changed_objects: list[str]) -> list[str]:
-    """Says which access may come back. `changed_objects` have had other privileges after the reported time."""
-    removals = "Later changes of passwords, and removals of users, memberships and tokens,"
-    kept = "are lost too" if uses_archive else "stay only if the survivors have applied them"
-    lines = [f"{removals} {kept}.", "So access may come back: repeat those, and each later REVOKE."]
-    if changed_objects:
-        lines.append(f"The privileges of these have changed since: {_listed(changed_objects)}.")
-    return lines
 
 
 def _listed(names: Iterable[str]) -> str:

@@ -15,6 +15,7 @@ from tests.sim.env.cluster import SimCluster, SimNode, SimProcess, recovery_poin
 from tests.sim.env.journal import SimJournal, _read
 from tests.sim.env.stores import SimStores
 from tests.sim.lockstep import LockstepCluster
+from txstore.protocol.revoked_access import LaterAccess
 
 
 class DiskCopy:
@@ -55,9 +56,9 @@ class Recovered:
         if group in copy.stores.durable:
             self.stores.durable[group] = copy.stores.durable[group]
 
-    def rewind(self, skipped_values: int = 0) -> Recovered:
+    def rewind(self, skipped_values: int = 0, archived: LaterAccess | None = None) -> Recovered:
         self.lost = self.rebuild.lost_after(self.ts)
-        self.records = self.rebuild.rewind(0, skipped_values)
+        self.records = self.rebuild.rewind(0, skipped_values, archived)
         return self
 
 

@@ -17,13 +17,12 @@ import pytest
 
 from nodes.messages import RecoveryPoint
 from nodes.recovery import rebuild
-from nodes.recovery.report import LossReport
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.sql import keys
 from nodes.sql.shard_map import ShardMap
 from tests.sim.env.cluster import SimCluster
 from tests.sim.env.timeline import SECOND
-from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.lockstep import Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, rows
 from tests.sim.survivors import DiskCopy, Recovered, started_alone
 from txstore.protocol import ids
@@ -149,16 +148,72 @@ def test_access_that_the_survivors_know_to_be_taken_away_does_not_come_back(spli
         if splits:
             cluster.split("s3")
         save_state(cluster, later)
-        Client(cluster, 1).rounds("GRANT SELECT ON t TO PUBLIC")
         cluster.run(2 * SECOND)
         ahead = [DiskCopy(cluster.nodes[node], random.Random(0)) for node in (1, 5)]
     rebuilt = Recovered([*ahead, behind])
-    report = LossReport(rebuilt.rebuild, False, 0, 0).short_text()
     with started_alone(rebuilt.rewind(), cluster) as alone:
         stored = run_internal(alone, f"SELECT * FROM {STATE_TABLE} WHERE kind <> 'head'")
     found = {(kind, key): json.loads(data) for kind, key, data in stored}
     assert found == {(kind, key): data for kind, by_key in removals.items() for key, data in by_key.items()}
-    assert "privileges of these have changed since: t." in report
+
+
+GRANTS = (
+    "GRANT SELECT, INSERT ON t TO leaver, third",
+    "CREATE TABLE handed (id int PRIMARY KEY, secret text)",
+    "ALTER TABLE handed OWNER TO leaver",
+    "GRANT SELECT (id, secret) ON handed TO third",
+    "CREATE FUNCTION f() RETURNS int RETURN 1",
+)
+REVOCATIONS = (
+    "REVOKE SELECT ON t FROM leaver",
+    "GRANT DELETE ON t TO leaver",
+    "REVOKE SELECT (secret) ON handed FROM third",
+    "TRUNCATE handed RESTART IDENTITY",
+    "ALTER TABLE handed OWNER TO owner",
+    "REVOKE EXECUTE ON FUNCTION f FROM PUBLIC",
+    "REVOKE USAGE ON SCHEMA public FROM PUBLIC",
+    "REVOKE CONNECT ON DATABASE postgres FROM PUBLIC",
+)
+REMAINING = {
+    "has_table_privilege('leaver', 't', 'SELECT')": False,
+    "has_table_privilege('leaver', 't', 'INSERT')": True,
+    "has_table_privilege('leaver', 't', 'DELETE')": False,
+    "has_table_privilege('third', 't', 'SELECT')": True,
+    "has_table_privilege('leaver', 'handed', 'SELECT')": False,
+    "has_table_privilege('owner', 'handed', 'SELECT')": True,
+    "has_column_privilege('third', 'handed', 'id', 'SELECT')": True,
+    "has_column_privilege('third', 'handed', 'secret', 'SELECT')": False,
+    "has_function_privilege('third', 'f()', 'EXECUTE')": False,
+    "has_schema_privilege('third', 'public', 'USAGE')": False,
+    "has_database_privilege('third', 'postgres', 'CONNECT')": False,
+}
+
+
+@pytest.mark.parametrize("known_from", ["stores", "logs", pytest.param("archive", marks=pytest.mark.long)])
+def test_a_later_revoke_or_change_of_the_owner_stays(known_from: str) -> None:
+    with five_nodes() as cluster:
+        for sql in (roles_sql(), *GRANTS):
+            run_internal(cluster, sql)
+        cluster.run(2 * SECOND)
+        earlier = {node: DiskCopy(cluster.nodes[node], random.Random(0)) for node in (1, 4, 5)}
+        for sql in REVOCATIONS:
+            run_internal(cluster, sql)
+        increment(cluster)
+        cluster.run(2 * SECOND)
+        ahead = [DiskCopy(cluster.nodes[node], random.Random(0)) for node in (1, 5)]
+    for copy in ahead if known_from == "logs" else ():
+        copy.stores, copy.point = earlier[copy.node].stores, earlier[copy.node].point
+    rebuilt = Recovered([*ahead, earlier[4]])  # of the survivors, only n4 has s1
+    archived = None
+    if known_from == "archive":
+        archived = rebuilt.rebuild.later_access(rebuilt.ts)
+        rebuilt = Recovered(list(earlier.values()))
+    with started_alone(rebuilt.rewind(archived=archived), cluster) as alone:
+        (found,) = run_internal(alone, f"SELECT {', '.join(REMAINING)}")
+        assert dict(zip(REMAINING, found, strict=True)) == REMAINING
+        assert rows(Client(alone, 1), TOTAL) == [[ROWS, SUM]]
+        for sql in ("GRANT USAGE ON SCHEMA public TO third", "DROP TABLE handed", "DELETE FROM t"):
+            run_internal(alone, sql)
 
 
 def test_a_stalled_coordinator_group_loses_its_outcomes_instead_of_the_later_commits() -> None:

@@ -12,10 +12,17 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
+import msgspec
+
 from txstore.protocol.roles import FIRST_GROUP, FIRST_USER, LINKS
+from txstore.protocol.versions import DefinitionVersion
 
 StateRow = list[str | None]  # the kind, the key, and the data as JSON
 _Tables = dict[str, dict[str, Any]]  # the data by kind and key
+
+# The archive has no idempotency keys, and takes long to restore. So a recovery prefers it to the survivors only if it
+# is this much newer.
+ARCHIVE_LEAD_MS = 60_000
 
 # These are kinds of rows.
 USERS = "auth_user"
@@ -27,8 +34,44 @@ _DATABASES = "databases_database"  # the registered ones
 _SERVICES = "txstore_serviceinstance"
 _SECRETS = ("txstore_sqlpassword", "txstore_admintoken")
 _HEAD = "head"
+KINDS = (USERS, GROUPS, _TOKENS, _ROLE_OPTIONS, _ENDED_SESSIONS, _DATABASES, *_SECRETS, *LINKS, _HEAD)
+"""Only the newest rows of these kinds matter."""
 
 _FLAGS = ("is_active", "is_staff", "is_superuser")  # of a user
+
+
+class KindRows(msgspec.Struct):
+    """Has the data of one kind's rows at the timestamp `as_of`, by key. That of a deleted row is None.
+
+    Unless it `is_complete`, it has only the rows that have changed lately.
+    """
+
+    as_of: int
+    rows: dict[str, str | None]
+    is_complete: bool = True
+
+
+class LaterAccess(msgspec.Struct):
+    """Holds what the survivors or the archive know of the time after that to which a recovery goes back.
+
+    `definitions` are the later versions of objects, and `kinds` has the newest rows, as far as they are known.
+    """
+
+    definitions: list[DefinitionVersion] = []
+    kinds: dict[str, KindRows] = {}
+
+    def add(self, other: LaterAccess) -> None:
+        """Adds what another source knows. For each kind, the newer rows count."""
+        self.definitions += other.definitions
+        for kind, new in other.kinds.items():
+            old = self.kinds.get(kind)
+            if new.is_complete and (old is None or old.as_of < new.as_of):
+                self.kinds[kind] = new
+            elif old is not None and old.as_of < new.as_of:
+                self.kinds[kind] = KindRows(new.as_of, old.rows | new.rows, old.is_complete)
+
+    def rows(self) -> list[StateRow]:
+        return [[kind, key, data] for kind, known in self.kinds.items() for key, data in known.rows.items() if data]
 
 
 def created_second(user: dict[str, Any]) -> str:

@@ -18,7 +18,7 @@ import msgspec
 
 from nodes.core.txn.entries import DecideTxn, OutcomeRecord, decode_decision, decode_outcome_head, encode
 from nodes.core.txn.messages import decode_key_record
-from nodes.sql.schema import EntryKind, Image, TableDef
+from nodes.sql.schema import Change, EntryKind, Image, TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -114,9 +114,11 @@ def current_rows(store: SqliteStore, table: TableDef) -> list[tuple[int, ...]]:
     return store._main.read(f"SELECT * FROM {table.physical}") if exists else []
 
 
-def commit_images(engine: SqliteEngine, images: list[Image], ts: int) -> None:
-    """Installs rows in a stopped store, as a commit at `ts`."""
+def commit_images(engine: SqliteEngine, images: list[Image], ts: int, change: Change | None = None) -> None:
+    """Installs rows and a schema change in a stopped store, as a commit at `ts`."""
     engine.begin()
+    if change is not None:
+        engine.define(change, ts)
     engine.install(images, ts)
     engine.set_watermarks(msgspec.structs.replace(engine.watermarks, largest_ts=ts))
     engine.commit()

@@ -6,6 +6,7 @@ five:  c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s1: 2 3 4    s2: 3 4 5    s3: 4 5 
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import select
@@ -29,6 +30,7 @@ from tests.support.transfers import TransferLoad, whole_transfers
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.protocol.credentials import load_credential
+from txstore.protocol.roles import STATE_TABLE
 from txstore.server.backups import dump
 from txstore.server.backups.archive import STALL, Archive, Timeline
 from txstore.server.backups.stalls import Stall
@@ -167,6 +169,55 @@ def test_a_lost_shard_comes_from_the_archive_and_later_commits_are_reported(tmp_
             assert client.fence(kept.id).state == "expired"
             client.execute("INSERT INTO cards (owner) VALUES (1)")
             assert client.query("SELECT count(*) FROM audit")[:] == [[3]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("knower", ["survivors", "archive"])
+def test_what_only_the_other_source_knows_to_be_revoked_stays_revoked(tmp_path: Path, knower: str) -> None:
+    archive = Archive(str(tmp_path / "archive"))
+    with running_cluster(tmp_path / "home", restart_s=None) as cluster:
+        web = WebServer(cluster)
+        web.prepare()
+        web.manage("shell", "-v0", "-c", "User.objects.create(username='bob')")
+
+        def change(*statements: str, then: str) -> None:
+            with cluster.client(2) as client:
+                for sql in statements:
+                    client.execute(sql)
+            web.manage("shell", "-v0", "-c", f"User.objects.{then}")
+
+        def wait_archived() -> None:
+            with cluster.client(2) as client:
+                ts = client.execute_many([("INSERT INTO t DEFAULT VALUES", [])]).commit_ts
+                timeline = Timeline(archive, dump.cluster_id(client))
+            eventually(lambda: any(last >= ts for _, last in timeline.inventory().ranges()))
+
+        with ExitStack() as archiver:
+            archiver.enter_context(
+                background(cluster, "-m", "txstore.server.backups", TXSTORE_BACKUPS=archive.location)
+            )
+            change("CREATE TABLE t (id int)", "GRANT SELECT, INSERT ON t TO PUBLIC", then="create(username='ann')")
+            wait_archived()
+            wait_recoverable(cluster, 1)
+            if knower == "survivors":
+                archiver.close()
+            else:
+                cluster.kill(1)
+            change("REVOKE SELECT ON t FROM PUBLIC", then="get(username='ann').delete()")
+            if knower == "archive":
+                wait_archived()
+            else:
+                wait_recoverable(cluster, 1)
+        cluster.kill(*([1, 2, 3] if knower == "survivors" else [2, 3]))
+        source = ["--from=archive"] if knower == "survivors" else []
+        output = recover(cluster, "n1", "--yes", f"--archive={archive.location}", *source)
+        assert ("get all data from the archive" in output) == (knower == "survivors")
+        start_survivors(cluster, 1)
+        with cluster.client(1) as client:
+            rights = "has_table_privilege('public', 't', 'SELECT'), has_table_privilege('public', 't', 'INSERT')"
+            assert client.query(f"SELECT {rights}")[:] == [[False, True]]
+            users = client.query(f"SELECT data FROM {STATE_TABLE} WHERE kind = 'auth_user'")
+            assert {json.loads(data)["username"] for (data,) in users} - {"admin"} == {"bob"}
 
 
 @pytest.mark.long

@@ -15,6 +15,7 @@ from psycopg.sql import Identifier
 from txstore.client import Cluster
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.revoked_access import GROUPS, USERS, created_second
+from txstore.protocol.revoked_grants import Place, explicit_acl
 from txstore.protocol.roles import (
     ADMIN,
     BUILT_IN,
@@ -29,9 +30,10 @@ from txstore.protocol.roles import (
     Privileges,
     role_name,
 )
+from txstore.protocol.schema_objects import acts_as_owner
 from txstore.server.backups import schema
 from txstore.server.backups.jobs import TIMEOUT_S
-from txstore.server.backups.revocations import Place, Revocations, explicit_acl
+from txstore.server.backups.revocations import Revocations
 
 # GRANT has these words for some kinds of objects, and the kind itself for the others.
 _GRANT_WORDS = {schema.VIEW: "TABLE", "domain": "TYPE", **dict.fromkeys(schema.ROUTINES, "ROUTINE")}
@@ -130,7 +132,7 @@ class SavedRoles:
         if owner >= FIRST_USER and owner not in self._today:
             owner = ORPHAN
         owners = [saved.privileges.owner]
-        if not _acts_as_owner(present):
+        if not acts_as_owner(present):
             owners += [self._revocations.last_owner(saved), ADMIN]
         return owner in [ORPHAN if self._is_gone(role) else role for role in owners]
 
@@ -181,7 +183,7 @@ class SavedRoles:
         owner = self.owner(saved)
         omissions: list[Omission] = []
         # Such an object would let others reach the objects of all roles that are gone.
-        if owner == ORPHAN != old.owner and _acts_as_owner(saved):
+        if owner == ORPHAN != old.owner and acts_as_owner(saved):
             closed_because = "Views, aggregates and SECURITY DEFINER routines of txstore_orphan have no grants"
 
         def remaining(acl: Acl, place: Place) -> Acl:
@@ -283,10 +285,6 @@ class SavedRoles:
                 privileges = ", ".join(name + columns for name in names)
                 statements.append(f"{prefix}GRANT {privileges} ON {target} TO {self.name(grant.grantee)}{option}")
         return statements
-
-
-def _acts_as_owner(obj: SchemaObject) -> bool:
-    return obj.kind == schema.VIEW or schema.is_definer(obj)
 
 
 def _target(obj: SchemaObject) -> str:

@@ -7,11 +7,15 @@ The later files of the archive tell that. If the cluster that has made them stil
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
+import msgspec
+
 from txstore.client import Cluster
 from txstore.errors import SnapshotTooOld
+from txstore.protocol.revoked_access import ARCHIVE_LEAD_MS, KINDS, KindRows, LaterAccess
+from txstore.protocol.roles import STATE_TABLE
 from txstore.protocol.versions import DefinitionVersion, RowVersion, VersionScan
 from txstore.server.backups import dump
-from txstore.server.backups.archive import BackupError, Segment, Span, Timeline
+from txstore.server.backups.archive import SECOND, BackupError, Inventory, Segment, Span, Timeline
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot
 
@@ -31,6 +35,15 @@ class Later:
 
     def newest_rows(self, table: int) -> list[list[str | None]]:
         return [row.values for row in self.rows.get(table, {}).values() if row.values is not None]
+
+    def access(self, state_table: int, as_of: int, is_complete: bool) -> LaterAccess:
+        """Returns the definitions, and the rows of the table of users, which are known up to the timestamp `as_of`."""
+        kinds = {kind: KindRows(as_of, {}, is_complete) for kind in KINDS}
+        for row in self.rows.get(state_table, {}).values():
+            kind, key = msgspec.msgpack.decode(row.key)
+            if kind in kinds:
+                kinds[kind].rows[key] = row.values[2] if row.values else None
+        return LaterAccess(list(self.definitions), kinds)
 
     def add(self, span: Span, definitions: list[DefinitionVersion], rows: list[RowVersion]) -> None:
         """Adds a full backup or a segment of the log. They must come in the order of their ends."""
@@ -70,6 +83,30 @@ def read_later(cluster: Cluster, snapshot: Snapshot, tables: Collection[int], jo
         raise BackupError(f"{damaged[max(damaged)]}, so nothing tells which access was taken away in it. {advice}")
     later.definitions = [version for version in later.definitions if version.ts > snapshot.ts]
     return later
+
+
+def last_access(inventory: Inventory, end: int) -> LaterAccess:
+    """Returns the changes from ARCHIVE_LEAD_MS before the timestamp `end` on, for a recovery whose survivors are a
+    little behind the archive. Raises BackupError or OSError.
+    """
+    timeline = inventory.timeline
+    start = end - ARCHIVE_LEAD_MS * SECOND // 1000
+    spans = sorted([span for span in inventory.files if span.until > start], key=lambda span: span.until)
+    table = _state_table(inventory)
+    later = Later(rows={table: {}})
+    for span, segment in zip(spans, timeline.read_all([inventory.files[span] for span in spans], Segment), strict=True):
+        later.add(span, segment.definitions, list(_rows_in(timeline, segment, [table])))
+    return later.access(table, end, is_complete=bool(table and later.listed_at))
+
+
+def _state_table(inventory: Inventory) -> int:
+    """Returns the id of the table of users, or 0. Only in a young cluster does a full backup lack it."""
+    full = Span(0, inventory.full_backups[-1])
+    files = [inventory.files[span] for span in (full, *inventory.log) if span.until >= full.until]
+    for segment in inventory.timeline.read_all(files, Segment):
+        if ids := [version.object.id for version in segment.definitions if version.object.name == STATE_TABLE]:
+            return ids[-1]
+    return 0
 
 
 def _rows_in(timeline: Timeline, segment: Segment, tables: Collection[int]) -> Iterator[RowVersion]:

@@ -27,7 +27,7 @@ from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, S
 from txstore.protocol.namespaces import BUILT_IN, DEFAULT_DATABASE
 from txstore.protocol.requests import Origin, SchemaObject, Statement
 from txstore.protocol.restoring import MOVE_OBJECTS
-from txstore.protocol.revoked_access import USERS, StateRow, without_revoked
+from txstore.protocol.revoked_access import USERS, LaterAccess, StateRow, without_revoked
 from txstore.protocol.roles import STATE_TABLE, system_statement
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, time_text
@@ -56,16 +56,20 @@ def restore(
     table: str = "",
     new_name: str = "",
     revives_access: bool = False,
+    survived: LaterAccess | None = None,
 ) -> Restored:
     """Restores the snapshot into the cluster. Raises BackupError or StoreError.
 
     With a `table`, it restores that table as `new_name`. With only a `new_name`, it restores under that name the one
     database that the snapshot was made for. With neither, it restores the whole store. Access that was taken away
-    after the snapshot stays away, unless it `revives_access`.
+    after the snapshot stays away, unless it `revives_access`. In a recovery, `survived` is what the survivors
+    know of that.
     """
     tables = {obj.name: obj.id for obj in snapshot.definitions if obj.name in (STATE_TABLE, CREDENTIALS_TABLE)}
     followed = [] if new_name else list(tables.values())
     later = Later(is_ignored=True) if revives_access else read_later(cluster, snapshot, followed, jobs)
+    survived = survived or LaterAccess()
+    later.definitions += survived.definitions
     revocations = Revocations(snapshot.definitions, later)
     databases = by_database(revocations.definitions)
     saved_users = snapshot.state_rows()
@@ -79,7 +83,9 @@ def restore(
             return TableRestore(hidden, present_roles, databases[snapshot.database], table, new_name).run()
         if new_name:
             return _restore_database(hidden, present_roles, databases[snapshot.database].renamed(new_name))
-        state = without_revoked(saved_users, later.newest_rows(tables.get(STATE_TABLE, 0)))
+        newest = later.access(tables.get(STATE_TABLE, 0), snapshot.inventory.end, is_complete=True)
+        newest.add(survived)
+        state = without_revoked(saved_users, newest.rows())
         replaced = {STATE_TABLE: state, CREDENTIALS_TABLE: later.newest_rows(tables.get(CREDENTIALS_TABLE, 0))}
         roles = SavedRoles(saved_users, state, True, revocations)
         restored = _restore_store(hidden, roles, list(databases.values()), replaced)

@@ -14,6 +14,26 @@ from psycopg.sql import Identifier
 from txstore.protocol import temporary
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.schema_objects import AGGREGATE, PRIMARY_KEY
+from txstore.protocol.schema_objects import DATABASE as DATABASE
+from txstore.protocol.schema_objects import EXTENSION as EXTENSION
+from txstore.protocol.schema_objects import FOREIGN_KEY as FOREIGN_KEY
+from txstore.protocol.schema_objects import FUNCTION as FUNCTION
+from txstore.protocol.schema_objects import INDEX as INDEX
+from txstore.protocol.schema_objects import PUBLIC_SCHEMA as PUBLIC_SCHEMA
+from txstore.protocol.schema_objects import ROUTINES as ROUTINES
+from txstore.protocol.schema_objects import SCHEMA as SCHEMA
+from txstore.protocol.schema_objects import SEQUENCE as SEQUENCE
+from txstore.protocol.schema_objects import TABLE as TABLE
+from txstore.protocol.schema_objects import TABLE_PARTS as TABLE_PARTS
+from txstore.protocol.schema_objects import TRIGGER as TRIGGER
+from txstore.protocol.schema_objects import TYPES as TYPES
+from txstore.protocol.schema_objects import VIEW as VIEW
+from txstore.protocol.schema_objects import is_definer as is_definer
+from txstore.protocol.schema_objects import is_materialized as is_materialized
+from txstore.protocol.schema_objects import is_owned as is_owned
+from txstore.protocol.schema_objects import is_part as is_part
+from txstore.protocol.schema_objects import tables_of_sequences as tables_of_sequences
 from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
@@ -22,25 +42,6 @@ RESERVED_PREFIX = "txstore_"  # begins the names of txstore's own objects
 # A schema change fills an object under a name that begins with "#" and its job's id. A user's name may begin with "#".
 _STAGED_NAME = re.compile(r"#\d+-[0-9a-f]+/")
 
-# These are kinds of objects.
-TABLE = "table"
-PRIMARY_KEY = "primary key"
-SEQUENCE = "sequence"
-FOREIGN_KEY = "foreign key"
-FUNCTION = "function"
-PROCEDURE = "procedure"
-TRIGGER = "trigger"
-INDEX = "index"
-VIEW = "view"
-AGGREGATE = "aggregate"
-SCHEMA = "schema"
-EXTENSION = "extension"
-DATABASE = "database"
-ROUTINES = (FUNCTION, PROCEDURE, AGGREGATE)
-TYPES = ("type", "domain")
-TABLE_PARTS = (INDEX, PRIMARY_KEY, FOREIGN_KEY, TRIGGER)  # these have no privileges of their own
-
-PUBLIC_SCHEMA = "public."  # the name of that schema in the catalog
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _INTERNAL_TABLES = (
     *COORDINATION_TABLES,
@@ -52,7 +53,6 @@ _INTERNAL_TABLES = (
 )
 # The body of a function may compute with objects whose kind begins with one of these.
 _COMPUTING = (FUNCTION, AGGREGATE, "type", "domain", "collation", "text search")
-_DEFINER = "SECURITY DEFINER"
 _WORD = re.compile(r"\w+")
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
 
@@ -103,46 +103,9 @@ def is_users_name(name: str) -> bool:
     return not name.startswith(RESERVED_PREFIX) and not _STAGED_NAME.match(name)
 
 
-def is_part(obj: SchemaObject, table: str) -> bool:
-    """Returns whether the object is an index or an identity sequence of the table."""
-    if obj.kind == SEQUENCE:  # in older backups, its `needs` may list its schema before the table
-        return table in obj.needs
-    return obj.kind in (INDEX, PRIMARY_KEY) and obj.needs[:1] == [table]
-
-
-def is_owned(part: SchemaObject, table: SchemaObject) -> bool:
-    """Returns whether the object is an index of the table, or a sequence that belongs to one of its columns."""
-    return is_part(part, table.name) or f"; ALTER SEQUENCE {part.sql_name} OWNED BY " in table.script
-
-
-def tables_of_sequences(definitions: list[SchemaObject]) -> dict[int, SchemaObject]:
-    """Maps the id of each sequence that belongs to a column to its table, whose owner it must have."""
-    by_name = {obj.name: obj for obj in definitions}
-    related = [(obj, by_name[name]) for obj in definitions for name in obj.needs if name in by_name]
-    return {
-        part.id: table
-        for pair in related
-        for part, table in (pair, pair[::-1])
-        if (part.kind, table.kind) == (SEQUENCE, TABLE) and is_owned(part, table)
-    }
-
-
-def is_materialized(obj: SchemaObject) -> bool:
-    """Returns whether the object is a materialized view, whose kind is that of a table."""
-    return obj.script.startswith("CREATE MATERIALIZED VIEW ")
-
-
 def has_own_rows(obj: SchemaObject) -> bool:
     """Returns whether the object is a sequence or an ordinary table, which CASCADE does not drop with another table."""
     return obj.kind in (TABLE, SEQUENCE) and not is_materialized(obj)
-
-
-def is_definer(obj: SchemaObject) -> bool:
-    """Returns whether the object is a routine that may run with the rights of its owner.
-
-    An aggregate counts, because its owner needs EXECUTE on its functions, and its caller does not.
-    """
-    return obj.kind == AGGREGATE or (obj.kind in ROUTINES and _DEFINER in obj.script)
 
 
 def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:

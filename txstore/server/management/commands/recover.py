@@ -9,17 +9,21 @@ import os
 import shlex
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from nodes.parent_death import die_with_parent
 from txstore.errors import TxnOutcome
 from txstore.protocol.ids import node_name
+from txstore.protocol.revoked_access import LaterAccess
 from txstore.server.backups import configured, stalls
 from txstore.server.backups.archive import BackupError
+from txstore.server.backups.later import last_access
 from txstore.server.config.data_dir import MANAGE, UP, DataDir, private_files, python_path_variables
 from txstore.server.launcher import up
 from txstore.server.management import bulk
@@ -51,7 +55,9 @@ class Command(BaseCommand):
             configured = Path(tomllib.loads(data_dir.node_config(node).read_text())["data"])
             if configured.resolve() != (data_dir.node_folder(node) / "data").resolve():
                 raise CommandError(f"This data directory was moved or copied. Start and stop `{UP}`, and try again.")
-        command = [sys.executable, "-m", "nodes", *(["offer"] if offer else ["recover", *self._choices(options)])]
+        access: dict[str, LaterAccess] = {}
+        arguments = ["offer"] if offer else ["recover", *self._choices(options, access)]
+        command = [sys.executable, "-m", "nodes", *arguments]
         command += [f"--config={data_dir.node_config(node)}" for node in survivors]
         parent = os.getpid()
         words = ["recover", *map(node_name, survivors)]
@@ -59,7 +65,10 @@ class Command(BaseCommand):
             words.append("--offer")
         if options["source"]:
             words.append(f"--from {options['source']}")
-        with private_files():
+        with private_files(), tempfile.NamedTemporaryFile(dir=data_dir.path) as access_file:
+            if access:
+                Path(access_file.name).write_bytes(msgspec.json.encode(access))
+                command.append(f"--archived-access={access_file.name}")
             record = audit.begin_command(" ".join(words))
             environment = os.environ | python_path_variables(os.environ)
             try:
@@ -78,8 +87,8 @@ class Command(BaseCommand):
             " replicas are copied again, there is only one. See docs/how-to/lost-majority.md."
         )
 
-    def _choices(self, options: dict[str, Any]) -> list[str]:
-        """Returns the options for `python -m nodes recover`."""
+    def _choices(self, options: dict[str, Any], access: dict[str, LaterAccess]) -> list[str]:
+        """Returns the options for `python -m nodes recover`. It adds each cluster's last changes to `access`."""
         choices = ["--yes"] if options["yes"] else []
         if options["skip_values"] is not None:
             choices.append(f"--skip-values={options['skip_values']}")
@@ -95,14 +104,16 @@ class Command(BaseCommand):
             raise CommandError(f"The archive cannot be read: {error}. {advice}. Nothing was changed.") from error
         for timeline in timelines:
             try:
-                if ranges := timeline.inventory().ranges():
+                inventory = timeline.inventory()
+                if ranges := inventory.ranges():
                     choices.append(f"--archived={timeline.cluster}={ranges[-1].last}")
                     commits = stalls.unarchived_commits(timeline, ranges[-1].last)
                     choices.append(f"--unarchived={timeline.cluster}={commits}")
+                    access[timeline.cluster] = last_access(inventory, ranges[-1].last)
             except (BackupError, OSError) as error:  # it may be that of another cluster, with another key
                 self.stderr.write(f"Warning: the backups in {timeline} cannot be used: {error}.")
         # The hosts stay, so `admin-password` has the first password, which may have been changed because it leaked.
-        restore = [sys.executable, "-m", "txstore", "restore", archive.location, "--keep-password", "--for-recovery"]
+        restore = [sys.executable, "-m", "txstore", "restore", archive.location, "--keep-password"]
         return [*choices, f"--restore-command={shlex.join(restore)}"]
 
 

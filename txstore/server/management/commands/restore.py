@@ -5,8 +5,10 @@ from argparse import ArgumentTypeError
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
+import msgspec
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import DatabaseError
@@ -18,6 +20,7 @@ from txstore.client.pool import request_origin
 from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
+from txstore.protocol.revoked_access import LaterAccess
 from txstore.server import store
 from txstore.server.accounts import actors
 from txstore.server.backups import logins
@@ -63,8 +66,9 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--for-recovery",
-            action="store_true",
-            help="leave the report of lost commits and the audit entry to `recover`",
+            type=Path,
+            metavar="FILE",
+            help="for `recover`, which reports and audits by itself: what the survivors know of later revocations",
         )
         mode.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
         mode.add_argument("--list", action="store_true", help="show the ranges, and the largest transactions")
@@ -177,10 +181,12 @@ def _restore(
     A *drill* restores into a temporary cluster, to prove that the archive can be restored.
     """
     start = time.monotonic()
+    file = options["for_recovery"]
+    survived = msgspec.json.decode(file.read_bytes(), type=LaterAccess) if file else None
     source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
         loss = "" if is_drill or new_name or options["for_recovery"] else f"\n{finder.describe_loss(snapshot)}"
-        restored = restore(cluster, snapshot, jobs, table, new_name, options["revive_access"])
+        restored = restore(cluster, snapshot, jobs, table, new_name, options["revive_access"], survived)
     what = f"{table} as {new_name}" if table else f"{restored.tables} tables"
     where = f"of {what}, as of {time_text(snapshot.ts)}, from {source}{' in a temporary cluster' if is_drill else ''}"
     notes = [*restored.notes, *(_login_notes(options["keep_password"]) if restored.has_users and not is_drill else ())]
