@@ -27,7 +27,7 @@ from typing import Any, Protocol
 import msgspec
 
 from nodes.core.membership import Configuration, Members
-from nodes.sql.schema import Change, Ddl, Fragment, Image, ShardRows, TableDef, TableLifetime
+from nodes.sql.schema import Change, Fragment, Image, ShardRows, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, Unavailable
 
 # The log of a split's child begins after this slot, which stands for the rows that it inherits. A replica with an empty
@@ -372,7 +372,7 @@ class Engine(Store, Evaluator, Protocol):
     def install(self, images: Sequence[Image], commit_ts: int) -> None:
         """Applies the row images of a commit. Raises ReplicaStopped unless each finds the version that it replaces."""
 
-    def define(self, ddl: Ddl, commit_ts: int) -> None:
+    def define(self, ddl: Change, commit_ts: int) -> None:
         """Applies a DDL statement. A dropped table keeps its rows for earlier snapshots."""
 
     def put_prepared(self, records: Iterable[tuple[bytes, bytes]]) -> None:

@@ -17,7 +17,7 @@ from nodes.core.engine import Engine, Store, StoreBlocked
 from nodes.messages import LogReset, encode_record
 from nodes.recorders.activity import EventKind
 from nodes.replicas.interfaces import LocalNode, Replica
-from nodes.sql.schema import SYSTEM_TABLE, CreateTable
+from nodes.sql.schema import SYSTEM_TABLE, Change
 from txstore.errors import ReplicaStopped, StoreDamaged
 
 RETRY_TICKS = 40
@@ -104,7 +104,7 @@ def create_system_tables(store: Store) -> None:
     if engine.table(SYSTEM_TABLE.id) is None:
         engine.begin()
         try:
-            engine.define(CreateTable(SYSTEM_TABLE), 0)
+            engine.define(Change(SYSTEM_TABLE.version, put=(SYSTEM_TABLE,)), 0)
             engine.commit()
         except Exception:
             engine.rollback()

@@ -552,48 +552,8 @@ class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
 NO_LAYER = CatalogLayer()
 
 
-# No gateway sends the next three changes. The logs of a cluster that 0.3.0 has converted may still hold them.
-
-
-class CreateTable(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Describes a schema change that creates one table, in the form of old logs."""
-
-    table: TableDef
-
-    @property
-    def version(self) -> int:
-        return self.table.version
-
-
-class AddColumns(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Describes a schema change that adds columns, in the form of old logs.
-
-    `table` is the new definition, whose last `added` columns are new.
-    """
-
-    table: TableDef
-    added: int
-
-    @property
-    def version(self) -> int:
-        return self.table.version
-
-
-class DropTable(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Describes a schema change that drops one table, in the form of old logs."""
-
-    table_id: int
-    version: int
-
-
-Ddl = Change | CreateTable | AddColumns | DropTable
-
-
-def as_change(ddl: Ddl) -> Change:
-    """Converts the forms of old logs to a `Change`, and returns a `Change` as it is."""
-    if isinstance(ddl, DropTable):
-        return Change(ddl.version, dropped=(ddl.table_id,))
-    return ddl if isinstance(ddl, Change) else Change(ddl.version, (ddl.table,))
+def as_change(ddl: Change) -> Change:
+    return ddl
 
 
 class LockMode(StrEnum):
@@ -716,7 +676,7 @@ class Fragment(msgspec.Struct, array_like=True):
     locks: list[Lock]  # these cover the keys that it searches, and include the intention locks above them
     writes: bool
     snapshot_sql: str = ""  # a read's SQL as of the timestamp in `?{n+1}`; without a table it takes no timestamp
-    ddl: Ddl | None = None
+    ddl: Change | None = None
     catalog: int = -1  # the catalog version that it was planned with, which `s0` compares; -1 skips the check
     expect_rows: int = -1  # -1 if no count is expected, or if the gateway checks it over all shards
     point: bool = False  # it reads or writes by full key only

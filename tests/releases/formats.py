@@ -16,7 +16,7 @@ from msgspec import inspect
 
 from nodes import messages
 from nodes.core.membership import Members
-from nodes.core.txn import entries
+from nodes.core.txn import entries, old_ddl
 from nodes.core.txn.messages import KeyRecord
 from nodes.runtime.node import open_store
 from nodes.sql.keys import shard_slot
@@ -74,9 +74,13 @@ def incompatibilities(old: dict[str, Any], new: dict[str, Any], at: str = "") ->
 
 def describe() -> dict[str, Any]:
     journal = [messages.Record, entries.ShardEntry, entries.CoordinatorEntry, Members]
+    stored = [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)]
+    _, prepare_fields = stored[journal.index(entries.ShardEntry)][f"array {old_ddl.PREPARE_TAG}"]
+    _, _, ddl_shape = prepare_fields[old_ddl.DDL_FIELD]
+    ddl_shape.update(shape(old_ddl.OldDdl))  # the decoder of the entries converts these
     return {
         "release": changelog_headings()[0],
-        "stored": [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)],
+        "stored": stored,
         "fixed": {
             "format numbers": [segments.FORMAT, store.FORMAT],
             "segment header": segments.encode_header(3, 2, 1).hex(),

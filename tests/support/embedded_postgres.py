@@ -20,10 +20,11 @@ from nodes.postgres.worker import with_database
 from nodes.sql.binding import Binder
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.plan import BoundStatement, Plan
-from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Ddl, TableDef
+from nodes.sql.schema import SYSTEM_TABLE, Change, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import ParameterStyle, style_of
 from nodes.storage.sqlite.engine import SqliteEngine
+from tests.support.schema_changes import putting
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, Params
 
 _SUPERVISOR = """
@@ -61,9 +62,9 @@ class Schema:
     def __init__(self, *ddl: str, shards: int = 1) -> None:
         start()
         self.shards = ShardMap(shards)
-        self.changes: list[Ddl] = []
+        self.changes: list[Change] = []
         self.engine = SqliteEngine(None)
-        _define(self.engine, [CreateTable(SYSTEM_TABLE)], 0)
+        _define(self.engine, [putting(SYSTEM_TABLE)], 0)
         for sql in ddl:
             self.change(sql)
 
@@ -101,7 +102,7 @@ class Schema:
         return Binder(self.plan(sql, style_of(params or []))).bind(number, params or [], self.shards)
 
 
-def _define(engine: SqliteEngine, changes: list[Ddl], ts: int) -> None:
+def _define(engine: SqliteEngine, changes: list[Change], ts: int) -> None:
     engine.begin()
     for ddl in changes:
         engine.define(ddl, ts)

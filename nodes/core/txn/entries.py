@@ -13,7 +13,8 @@ import msgspec
 
 from nodes.core.locks import Mode
 from nodes.core.txn.messages import KeyBinding
-from nodes.sql.schema import Change, Ddl, Image, ShardRows
+from nodes.core.txn.old_ddl import converted_prepare
+from nodes.sql.schema import Change, Image, ShardRows
 from txstore.errors import ErrorInfo
 
 FENCED = "fenced"  # the reason of an abort that a fence caused
@@ -37,7 +38,7 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
     locks: list[tuple[int, bytes, Mode]]
     rows: list[ShardRows]
     min_commit_ts: int
-    ddl: Ddl | None = None
+    ddl: Change | None = None
     is_tentative: bool = False
 
 
@@ -191,9 +192,27 @@ class OutcomeHead(msgspec.Struct, array_like=True):
 
 
 encode = msgspec.msgpack.Encoder().encode
-decode_shard_entry: Any = msgspec.msgpack.Decoder(ShardEntry).decode
+_decode_shard_entry: Any = msgspec.msgpack.Decoder(ShardEntry).decode
 decode_coordinator_entry: Any = msgspec.msgpack.Decoder(CoordinatorEntry).decode
 decode_decision: Any = msgspec.msgpack.Decoder(DecideTxn).decode
 decode_outcome: Any = msgspec.msgpack.Decoder(OutcomeRecord).decode
 decode_outcome_head: Any = msgspec.msgpack.Decoder(OutcomeHead).decode
-decode_prepared: Any = msgspec.msgpack.Decoder(PrepareTxn).decode
+
+
+def decode_shard_entry(data: bytes) -> ShardEntry:
+    """Raises msgspec.DecodeError unless the data is an entry of this version or an earlier one."""
+    entry: ShardEntry
+    try:
+        entry = _decode_shard_entry(data)
+    except msgspec.ValidationError:
+        if (converted := converted_prepare(data)) is None:
+            raise
+        entry = _decode_shard_entry(converted)
+    return entry
+
+
+def decode_prepared(record: bytes) -> PrepareTxn:
+    """Decodes a store's record of a prepared transaction, which is a copy of its entry."""
+    entry = decode_shard_entry(record)
+    assert isinstance(entry, PrepareTxn), "a store keeps only PrepareTxn entries as prepared"
+    return entry

@@ -33,7 +33,6 @@ from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Waterma
 from nodes.sql.schema import (
     UNCOMMITTED,
     Change,
-    Ddl,
     EntryKind,
     FeedScan,
     Fragment,
@@ -41,7 +40,6 @@ from nodes.sql.schema import (
     ShardRows,
     TableDef,
     TableLifetime,
-    as_change,
     has_only_ready_rows,
 )
 from nodes.sql.time_budget import BudgetExceeded
@@ -227,7 +225,7 @@ class SqliteEngine(SqliteStore):
         except apsw.Error as error:
             raise self._fail(error) from error
 
-    def define(self, ddl: Ddl, commit_ts: int) -> None:
+    def define(self, ddl: Change, commit_ts: int) -> None:
         """Applies a schema change. Raises ReplicaStopped if it does not match the tables or SQLite refuses it."""
         assert self._applying, "tables are defined between begin and commit"
         self._hidden.clear()  # forgets dropped tables
@@ -428,7 +426,7 @@ class SqliteEngine(SqliteStore):
     def _run(self, fragment: Fragment, budget_ms: float) -> ShardRows:
         """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
-            for table in as_change(fragment.ddl).put:
+            for table in fragment.ddl.put:
                 try_definition(self.table(table.id), table)
         if not fragment.sql:
             return ShardRows([], 0)

@@ -33,19 +33,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.sql.schema import (
-    CATALOG_TABLE,
-    UNCOMMITTED,
-    Change,
-    CreateTable,
-    Ddl,
-    EntryKind,
-    Fragment,
-    Image,
-    TableDef,
-    TableLifetime,
-    as_change,
-)
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind, Fragment, Image, TableDef, TableLifetime
 from nodes.storage.sqlite.connection import SqliteConnection, open_file
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.spills import read_timestamp
@@ -315,27 +303,22 @@ class SqliteTables:
 
     # -- DDL
 
-    def define(self, ddl: Ddl, at: int) -> None:
+    def define(self, change: Change, at: int) -> None:
         """Applies DDL at the timestamp `at`. Raises apsw.Error or ReplicaStopped."""
-        change = as_change(ddl)
         execute = self._connection.execute
         for table in change.dropped:
             execute("UPDATE engine_tables SET dropped = ? WHERE id = ?", (at, table))
-            self._change(table, self._live(ddl, table)._replace(dropped=at))
+            self._change(table, self._live(table)._replace(dropped=at))
         for entry in change.put:
-            is_new = entry.id not in self._tables if isinstance(ddl, Change) else isinstance(ddl, CreateTable)
-            if is_new and entry.id in self._tables:
-                raise ReplicaStopped(f"{type(ddl).__name__}: table {entry.id} is there already")
-            self._put(entry, None if is_new else self._live(ddl, entry.id), at)
+            self._put(entry, self._live(entry.id) if entry.id in self._tables else None, at)
         self.version = max(change.version, self.version)  # DDL on different tables may end in either order
         execute("UPDATE engine_catalog SET version = ?", (self.version,))
 
-    def _live(self, ddl: Ddl, table: int) -> _Table:
-        """Returns a table that `ddl` changes. Raises ReplicaStopped if it is missing or dropped."""
+    def _live(self, table: int) -> _Table:
+        """Returns a table that DDL changes. Raises ReplicaStopped if it is missing or dropped."""
         cached = self._tables.get(table)
         if cached is None or cached.dropped:
-            message = f"{type(ddl).__name__}: table {table} is {'not there' if cached is None else 'dropped'}"
-            raise ReplicaStopped(message)
+            raise ReplicaStopped(f"DDL changes table {table}, which is {'not there' if cached is None else 'dropped'}")
         return cached
 
     def _put(self, table: TableDef, cached: _Table | None, at: int) -> None:

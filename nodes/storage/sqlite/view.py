@@ -30,7 +30,7 @@ import msgspec
 from nodes.core.engine import Digest, Evaluation, TableRange
 from nodes.sql import sizes
 from nodes.sql.pushdown.expressions import last_parameter
-from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, as_change
+from nodes.sql.schema import Change, Fragment, Image, ShardRows, TableDef
 from nodes.sql.values import functions
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
@@ -385,9 +385,9 @@ class StoreView:
 
     # -- definitions
 
-    def _validate_ddl(self, ddl: Ddl) -> None:
+    def _validate_ddl(self, ddl: Change) -> None:
         """Checks that SQLite accepts each new definition, and that added columns make no existing row too big."""
-        for table in as_change(ddl).put:
+        for table in ddl.put:
             old = self._layout(table.id).table if self._is_materialized(table.id) else None
             try_definition(old, table)
             if old is not None:

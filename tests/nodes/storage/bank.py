@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.engine import Watermarks
-from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Ddl, Fragment, Image, ShardRows, TableDef
+from nodes.sql.schema import Change, CheckDef, ColumnDef, Fragment, Image, ShardRows, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
+from tests.support.schema_changes import putting
 
 ACCOUNTS = TableDef(
     id=2,
@@ -39,7 +40,7 @@ def writes(sql: str, *params: Any, statement: int = 0, expect_rows: int = -1, ta
 
 
 def creates(table: TableDef) -> Fragment:
-    return Fragment(0, "", [], [], [], True, ddl=CreateTable(table))
+    return Fragment(0, "", [], [], [], True, ddl=putting(table))
 
 
 def apply(engine: SqliteEngine, images: list[Image], commit_ts: int) -> None:
@@ -61,7 +62,7 @@ def commits(engine: SqliteEngine, commit_ts: int, *fragments: Fragment) -> list[
 def with_accounts(engine: SqliteEngine, *accounts: tuple[int, int], at: int = 10) -> SqliteEngine:
     """Creates the accounts table in slot 1, and fills it in slot 2."""
     engine.begin()
-    engine.define(CreateTable(ACCOUNTS), 0)
+    engine.define(putting(ACCOUNTS), 0)
     engine.advance(1, 1)
     engine.install([Image(2, None, 0, [account, balance, None]) for account, balance in accounts], at)
     engine.advance(2, 1)
@@ -99,7 +100,7 @@ def apply_slots(engine: SqliteEngine) -> None:
         apply(engine, slot_images(slot), slot * 10)
 
 
-def define(engine: SqliteEngine, ddl: Ddl, at: int) -> None:
+def define(engine: SqliteEngine, ddl: Change, at: int) -> None:
     engine.begin()
     engine.define(ddl, at)
     engine.advance(engine.applied + 1, 1)

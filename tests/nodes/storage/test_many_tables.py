@@ -10,11 +10,12 @@ import msgspec
 import pytest
 
 from nodes.core.engine import Watermarks
-from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Fragment, Image, TableDef
+from nodes.sql.schema import ColumnDef, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.tables import DROP_BATCH_TABLES
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import apply, collect_garbage, commits, define, is_intact
+from tests.support.schema_changes import dropping, putting
 
 FIRST = 10
 
@@ -46,20 +47,20 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[SqliteEng
     engine = SqliteEngine(tmp_path / "s1.db" if request.param == "file" else None)
     for id in range(FIRST, FIRST + 100):
         assert try_create(engine, id) == ("", "")
-        define(engine, CreateTable(notes(id)), id)
+        define(engine, putting(notes(id)), id)
     yield engine
     engine.close()
 
 
 def try_create(engine: SqliteEngine, id: int) -> tuple[str, str]:
-    evaluation = engine.evaluate([Fragment(0, "", [], [], [], True, ddl=CreateTable(notes(id)))])
+    evaluation = engine.evaluate([Fragment(0, "", [], [], [], True, ddl=putting(notes(id)))])
     return ("", "") if evaluation.error is None else (evaluation.error.sqlstate, evaluation.error.message)
 
 
 def test_a_definition_takes_a_few_statements_however_many_tables_there_are(engine: SqliteEngine) -> None:
     executed: list[str] = []
     engine._main.db.trace_v2(apsw.SQLITE_TRACE_STMT, lambda event: executed.append(event["sql"]))
-    define(engine, CreateTable(notes(500)), 500)
+    define(engine, putting(notes(500)), 500)
     assert len(executed) == 6
     assert materialized(engine) == set()
 
@@ -68,11 +69,11 @@ def test_a_worker_follows_a_change_without_reading_the_other_definitions(tmp_pat
     engine = SqliteEngine(tmp_path / "s0.db")
     count = 300
     for id in range(FIRST, FIRST + count):
-        define(engine, CreateTable(msgspec.structs.replace(notes(id), script="x" * 2_000)), id)
+        define(engine, putting(msgspec.structs.replace(notes(id), script="x" * 2_000)), id)
     view = StoreView(tmp_path / "s0.db")
     view.tables()
-    define(engine, CreateTable(notes(500)), 500)
-    define(engine, DropTable(FIRST, 501), 501)
+    define(engine, putting(notes(500)), 500)
+    define(engine, dropping(FIRST, 501), 501)
     view._connection.db.status(apsw.SQLITE_DBSTATUS_CACHE_MISS, reset=True)
     assert view.tables() == engine.tables()
     pages_read, _ = view._connection.db.status(apsw.SQLITE_DBSTATUS_CACHE_MISS)
@@ -104,7 +105,7 @@ def test_a_replica_materializes_a_table_for_images_that_another_one_evaluated(en
 def test_a_column_can_be_added_to_a_table_without_rows(engine: SqliteEngine) -> None:
     assert read(engine, FIRST) == []
     wide = notes(FIRST, ColumnDef("n", "INT", has_default=True, default=5))
-    ddl = AddColumns(msgspec.structs.replace(wide, version=600), 1)
+    ddl = putting(msgspec.structs.replace(wide, version=600))
     assert engine.evaluate([Fragment(0, "", [], [(FIRST, FIRST)], [], True, ddl=ddl)]).error is None
     define(engine, ddl, 600)
     assert (materialized(engine), read(engine, FIRST, column="n")) == (set(), [])
@@ -115,7 +116,7 @@ def test_a_column_can_be_added_to_a_table_without_rows(engine: SqliteEngine) -> 
 
 def test_a_worker_sees_the_first_row_when_it_is_committed(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path / "s1.db")
-    define(engine, CreateTable(notes(FIRST)), 10)
+    define(engine, putting(notes(FIRST)), 10)
     view = StoreView(tmp_path / "s1.db")
     seen: list[list[list[object]]] = []
     for _ in range(2):
@@ -146,7 +147,7 @@ def test_history_is_pruned_from_a_few_tables_at_a_time(engine: SqliteEngine, mon
 def test_dropped_tables_are_removed_with_or_without_rows(engine: SqliteEngine) -> None:
     commits(engine, 500, add(FIRST, 1))
     for table in (FIRST, FIRST + 1):
-        define(engine, DropTable(table, 600 + table), 600)
+        define(engine, dropping(table, 600 + table), 600)
     collect_garbage(engine, 700)
     assert materialized(engine) == set()
     assert len(engine.tables()) == 98
@@ -156,7 +157,7 @@ def test_dropped_tables_are_removed_with_or_without_rows(engine: SqliteEngine) -
 def test_dropped_tables_are_removed_a_few_at_a_time(engine: SqliteEngine) -> None:
     for table in range(FIRST, FIRST + DROP_BATCH_TABLES + 1):
         commits(engine, 500 + table, add(table, 1))
-        define(engine, DropTable(table, 600 + table), 600 + table)
+        define(engine, dropping(table, 600 + table), 600 + table)
     engine.begin()
     engine.set_watermarks(Watermarks(horizon=900))
     engine.commit()
@@ -168,7 +169,7 @@ def test_dropped_tables_are_removed_a_few_at_a_time(engine: SqliteEngine) -> Non
 def test_layouts_survive_a_restart(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path / "s1.db")
     for id in (FIRST, FIRST + 1):
-        define(engine, CreateTable(notes(id)), id)
+        define(engine, putting(notes(id)), id)
     commits(engine, 500, add(FIRST, 1))
     engine.close()
     reopened = SqliteEngine(tmp_path / "s1.db")
@@ -184,7 +185,7 @@ def test_wide_tables_of_others_do_not_use_up_the_time_of_a_read(tmp_path: Path) 
     engine = SqliteEngine(tmp_path / "s1.db")
     columns = [ColumnDef(f"c{number}", "INT") for number in range(990)]
     for id in range(FIRST, FIRST + 30):
-        define(engine, CreateTable(notes(id, *columns) if id > FIRST else notes(id)), id)
+        define(engine, putting(notes(id, *columns) if id > FIRST else notes(id)), id)
         commits(engine, id + 100, add(id, 1))
         assert read(engine, FIRST, budget_ms=20) == [[1, "x"]]
     engine.close()

@@ -10,11 +10,12 @@ import msgspec
 import pytest
 
 import nodes.storage.sqlite.engine
-from nodes.sql.schema import CheckDef, CreateTable, Fragment, Image
+from nodes.sql.schema import CheckDef, Fragment, Image
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import connection
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import ACCOUNTS, apply, commits, reads, rows_now, with_accounts, writes
+from tests.support.schema_changes import putting
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 
@@ -69,7 +70,7 @@ def test_a_check_that_calls_a_function_runs_on_evaluation_but_not_on_apply() -> 
     slow = msgspec.structs.replace(ACCOUNTS, id=3, checks=(CheckDef("c", "pg_like(note, '%x%', '')"),))
     engine = SqliteEngine(None)
     engine.begin()
-    engine.define(CreateTable(slow), 0)
+    engine.define(putting(slow), 0)
     engine.advance(1, 1)
     engine.commit()
     refused = engine.evaluate([writes("INSERT INTO t3_1 (id, balance, note) VALUES (1, 1, 'a')", table=3)]).error

@@ -9,7 +9,7 @@ from typing import Any
 import apsw
 import pytest
 
-from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, Fragment, Image, TableDef
+from nodes.sql.schema import CheckDef, ColumnDef, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import (
     apply,
@@ -23,6 +23,7 @@ from tests.nodes.storage.bank import (
     with_accounts,
     writes,
 )
+from tests.support.schema_changes import putting
 
 
 @pytest.fixture
@@ -122,7 +123,7 @@ def test_rows_copied_whole_from_another_table_do_not_escape_the_hook(engine: Sql
     twin = TableDef(3, "twin", 2, 1, (ColumnDef("id", "BIGINT"), ColumnDef("v", "BIGINT"), ColumnDef("n", "TEXT")),
                     (0,), (0,))  # fmt: skip
     engine.begin()
-    engine.define(CreateTable(twin), 0)
+    engine.define(putting(twin), 0)
     engine.commit()
     images = images_of(engine, writes("INSERT INTO t3_1 SELECT * FROM t2_1", table=3))
     assert [image.row for image in images] == [[1, 100, None], [2, 200, None], [3, 300, None]]
@@ -176,7 +177,7 @@ def test_violations_are_reported_as_in_postgresql(
 def test_a_check_that_is_neither_true_nor_false_holds(engine: SqliteEngine) -> None:
     checked = TableDef(4, "notes", 1, 1, (ColumnDef("id", "TEXT"), ColumnDef("flag", "BOOLEAN")), (0,), (0,))
     engine.begin()
-    engine.define(CreateTable(checked), 0)
+    engine.define(putting(checked), 0)
     engine.commit()
     assert error_of(engine, writes("INSERT INTO t4_1 (id, flag) VALUES ('a', 2)", table=4))[1] == "42804"
     assert images_of(engine, writes("INSERT INTO t4_1 (id, flag) VALUES ('a', NULL)", table=4)) != []
@@ -185,7 +186,7 @@ def test_a_check_that_is_neither_true_nor_false_holds(engine: SqliteEngine) -> N
 def test_the_first_violated_check_by_name_is_reported(engine: SqliteEngine) -> None:
     checks = tuple(CheckDef(name, "id > 0") for name in ("b", "a", "c"))
     engine.begin()
-    engine.define(CreateTable(TableDef(4, "notes", 1, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,), checks)), 0)
+    engine.define(putting(TableDef(4, "notes", 1, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,), checks)), 0)
     engine.commit()
     message = 'new row for relation "notes" violates check constraint "a"'
     assert error_of(engine, writes("INSERT INTO t4_1 (id) VALUES (0)", table=4))[2] == message
@@ -356,7 +357,7 @@ def test_keys_of_several_columns_and_odd_names_work(engine: SqliteEngine) -> Non
     columns = (ColumnDef('a "b"', "TEXT"), ColumnDef("x.y/z column w", "INT", not_null=True), ColumnDef("order", "INT"))
     odd = TableDef(5, "odd", 2, 1, columns, (2, 0), (2,))
     engine.begin()
-    engine.define(CreateTable(odd), 0)
+    engine.define(putting(odd), 0)
     engine.advance(3, 1)
     engine.commit()
     insert = 'INSERT INTO t5_1 ("a ""b""", "x.y/z column w", "order") VALUES (?1, ?2, ?3)'

@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 import pytest
 
-from nodes.sql.schema import UNCOMMITTED, ColumnDef, CreateTable, Fragment, Image, TableDef
+from nodes.sql.schema import UNCOMMITTED, ColumnDef, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import (
     ACCOUNTS,
@@ -27,6 +27,7 @@ from tests.nodes.storage.bank import (
     with_accounts,
     writes,
 )
+from tests.support.schema_changes import dropping, putting
 from txstore.errors import Corrupt, ReplicaStopped, StoreDamaged, StoreError
 
 NOTES = TableDef(3, "notes", 2, 1, (ColumnDef("id", "BIGINT"),), (0,), (0,))
@@ -139,7 +140,7 @@ def test_slots_must_be_consecutive(engine: SqliteEngine) -> None:
 
 def test_a_rollback_restores_rows_records_slot_and_tables(engine: SqliteEngine) -> None:
     engine.begin()
-    engine.define(CreateTable(NOTES), 0)
+    engine.define(putting(NOTES), 0)
     engine.install([Image(2, [1], 10, None), Image(3, None, 0, [1])], 20)
     engine.put_prepared([(b"p", b"1")])
     engine.put_outcomes([(b"o", b"1")], False)
@@ -150,16 +151,17 @@ def test_a_rollback_restores_rows_records_slot_and_tables(engine: SqliteEngine) 
     assert (list(engine.prepared()), engine.outcome(b"o", False)) == ([], None)
     assert rows_now(engine) == [[1, 100, None, 10], [2, 200, None, 10]]
     engine.begin()
-    engine.define(CreateTable(NOTES), 0)
+    engine.define(putting(NOTES), 0)
     engine.advance(3, 1)
     engine.commit()
     assert engine.tables() == [ACCOUNTS, NOTES]
 
 
-def test_creating_an_existing_table_stops_the_replica(engine: SqliteEngine) -> None:
+def test_defining_a_dropped_table_stops_the_replica(engine: SqliteEngine) -> None:
     engine.begin()
-    with pytest.raises(ReplicaStopped, match="table 2 is there already"):
-        engine.define(CreateTable(ACCOUNTS), 0)
+    engine.define(dropping(2, 3), 20)
+    with pytest.raises(ReplicaStopped, match="table 2, which is dropped"):
+        engine.define(putting(ACCOUNTS), 30)
     engine.rollback()
 
 

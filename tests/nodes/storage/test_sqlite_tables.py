@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from nodes.core.engine import StoreBlocked, Watermarks
-from nodes.sql.schema import AddColumns, CheckDef, ColumnDef, CreateTable, Ddl, DropTable, Fragment, Image, TableDef
+from nodes.sql.schema import Change, CheckDef, ColumnDef, Fragment, Image, TableDef
 from nodes.storage.sqlite.connection import SqliteConnection, too_many_bytes
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
@@ -29,19 +29,20 @@ from tests.nodes.storage.bank import (
     with_accounts,
     writes,
 )
+from tests.support.schema_changes import dropping, putting
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
 CREDIT = ColumnDef("credit", "INT", not_null=True, has_default=True, default=5)
 SCORE = ColumnDef("score", "DOUBLE PRECISION", has_default=True, default="NaN")
 
 
-def add_columns(*columns: ColumnDef, version: int = 3, checks: tuple[CheckDef, ...] = ()) -> AddColumns:
+def add_columns(*columns: ColumnDef, version: int = 3, checks: tuple[CheckDef, ...] = ()) -> Change:
     every = (*ACCOUNTS.columns, *columns)
     table = msgspec.structs.replace(ACCOUNTS, version=version, columns=every, checks=(*ACCOUNTS.checks, *checks))
-    return AddColumns(table, len(columns))
+    return putting(table)
 
 
-def try_ddl(engine: SqliteEngine, ddl: Ddl) -> tuple[str, str]:
+def try_ddl(engine: SqliteEngine, ddl: Change) -> tuple[str, str]:
     """Returns the evaluation's (sqlstate, message), and checks that it changed nothing."""
     before = rows_now(engine)
     evaluation = engine.evaluate([Fragment(0, "", [], [], [], True, ddl=ddl)])
@@ -93,7 +94,7 @@ def test_an_older_snapshot_keeps_its_rows_after_columns_are_added(engine: Sqlite
 def test_a_replaced_definition_is_kept_until_the_horizon_passes_its_end(engine: SqliteEngine) -> None:
     define(engine, add_columns(CREDIT), 20)
     collect_garbage(engine, 19)
-    assert (engine.tables_at(19), engine.tables_at(20)) == ([ACCOUNTS], [add_columns(CREDIT).table])
+    assert (engine.tables_at(19), engine.tables_at(20)) == ([ACCOUNTS], [*add_columns(CREDIT).put])
     collect_garbage(engine, 20)
     with pytest.raises(SnapshotTooOld):
         engine.tables_at(19)
@@ -105,11 +106,11 @@ def test_a_version_can_read_any_time_before_the_next_version(engine: SqliteEngin
     assert not engine.check_version(2, ACCOUNTS.version, 20)
     assert engine.check_version(2, 3, 20)
     assert engine.check_version(2, 3, 19)
-    define(engine, CreateTable(msgspec.structs.replace(ACCOUNTS, id=5, name="later", version=4)), 30)
+    define(engine, putting(msgspec.structs.replace(ACCOUNTS, id=5, name="later", version=4)), 30)
     assert engine.check_version(5, 4, 30)
     with pytest.raises(SnapshotTooOld, match="later"):
         engine.check_version(5, 4, 29)
-    define(engine, DropTable(2, 5), 40)
+    define(engine, dropping(2, 5), 40)
     assert engine.check_version(2, 3, 39)
     assert not engine.check_version(2, 3, 40)
     assert not engine.check_version(9, 1, 40)
@@ -122,10 +123,10 @@ def test_a_version_can_read_any_time_before_the_next_version(engine: SqliteEngin
         add_columns(ColumnDef("b", "INT")),
         add_columns(CREDIT, checks=(CheckDef("low", '"credit" < 6'),)),
         add_columns(ColumnDef("b", "INT"), checks=(CheckDef("low", '"b" < 5'),)),
-        DropTable(2, 3),
+        dropping(2, 3),
     ],
 )
-def test_evaluating_a_definition_changes_nothing(engine: SqliteEngine, ddl: Ddl) -> None:
+def test_evaluating_a_definition_changes_nothing(engine: SqliteEngine, ddl: Change) -> None:
     assert try_ddl(engine, ddl) == ("", "")
     assert engine.catalog_version == ACCOUNTS.version
 
@@ -176,8 +177,8 @@ def test_an_evaluation_builds_on_images_of_a_table_that_has_no_rows_here_yet() -
 def test_a_rolled_back_definition_leaves_nothing(engine: SqliteEngine) -> None:
     for ddl in (
         add_columns(CREDIT),
-        DropTable(2, 3),
-        CreateTable(TableDef(9, "x", 9, 1, ACCOUNTS.columns, (0,), (0,))),
+        dropping(2, 3),
+        putting(TableDef(9, "x", 9, 1, ACCOUNTS.columns, (0,), (0,))),
     ):
         engine.begin()
         engine.define(ddl, 20)
@@ -186,13 +187,10 @@ def test_a_rolled_back_definition_leaves_nothing(engine: SqliteEngine) -> None:
         assert rows_now(engine) == [[1, 100, None, 10], [2, 200, None, 10]]
 
 
-@pytest.mark.parametrize(
-    "ddl", [CreateTable(ACCOUNTS), DropTable(9, 3), AddColumns(msgspec.structs.replace(ACCOUNTS, id=9), 1)]
-)
-def test_a_definition_that_does_not_fit_stops_the_replica(engine: SqliteEngine, ddl: Ddl) -> None:
+def test_dropping_a_missing_table_stops_the_replica(engine: SqliteEngine) -> None:
     engine.begin()
-    with pytest.raises(ReplicaStopped, match="there"):
-        engine.define(ddl, 20)
+    with pytest.raises(ReplicaStopped, match="table 9, which is not there"):
+        engine.define(dropping(9, 3), 20)
     with pytest.raises(ReplicaStopped):
         engine.commit()
     engine.rollback()
@@ -200,7 +198,7 @@ def test_a_definition_that_does_not_fit_stops_the_replica(engine: SqliteEngine, 
 
 def test_a_dropped_table_ends_but_its_rows_stay_until_the_horizon_has_passed(engine: SqliteEngine) -> None:
     commits(engine, 15, writes("UPDATE t2_1 SET balance = 0 WHERE id = 1"))
-    define(engine, DropTable(2, 3), 20)
+    define(engine, dropping(2, 3), 20)
     assert (engine.table(2), engine.tables(), engine.catalog_version) == (None, [], 3)
     assert rows_at(engine, 19) == [[1, 0, None], [2, 200, None]]
     collect_garbage(engine, 19)
@@ -210,15 +208,15 @@ def test_a_dropped_table_ends_but_its_rows_stay_until_the_horizon_has_passed(eng
     assert engine.catalog_version == 3
     engine.begin()
     with pytest.raises(ReplicaStopped, match="not there"):
-        engine.define(DropTable(2, 4), 30)
+        engine.define(dropping(2, 4), 30)
     engine.rollback()
 
 
 def test_definitions_outlive_the_process(tmp_path: Path) -> None:
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
     define(engine, add_columns(CREDIT), 20)
-    define(engine, CreateTable(TableDef(4, "notes", 4, 1, (ColumnDef("id", "INT"),), (0,), (0,))), 30)
-    define(engine, DropTable(4, 5), 40)
+    define(engine, putting(TableDef(4, "notes", 4, 1, (ColumnDef("id", "INT"),), (0,), (0,))), 30)
+    define(engine, dropping(4, 5), 40)
     engine.close()
     reopened = SqliteEngine(tmp_path / "s1.db")
     assert (reopened.catalog_version, [table.version for table in reopened.tables()]) == (5, [3])
@@ -248,7 +246,7 @@ def test_a_running_read_keeps_its_rows_despite_ddl_and_pruning(tmp_path: Path, m
 
     def run_after_ddl(*query: Any) -> Any:
         define(engine, add_columns(CREDIT), 30)
-        define(engine, DropTable(2, 4), 40)
+        define(engine, dropping(2, 4), 40)
         collect_garbage(engine, 50)
         assert list(engine._main.execute("SELECT name FROM sqlite_master WHERE name LIKE 't2%'")) == []
         return real_run(*query)
@@ -264,7 +262,7 @@ def test_a_running_read_keeps_its_rows_despite_ddl_and_pruning(tmp_path: Path, m
 
 def test_pruning_skips_a_table_whose_first_rows_were_rolled_back(engine: SqliteEngine) -> None:
     """A full disk causes such a rollback, which also removes the SQLite tables that were created for the rows."""
-    define(engine, CreateTable(msgspec.structs.replace(ACCOUNTS, id=5, name="later", version=4)), 20)
+    define(engine, putting(msgspec.structs.replace(ACCOUNTS, id=5, name="later", version=4)), 20)
     engine.begin()
     engine.install([Image(5, None, 0, [1, 100, None])], 30)
     engine.install([Image(5, [1], 30, [1, 101, None])], 40)

@@ -10,12 +10,13 @@ import pytest
 
 from nodes.core.engine import Evaluation
 from nodes.sql.ddl.planner import catalog_fragments
-from nodes.sql.schema import SYSTEM_TABLE, CreateTable, FeedPart, FeedScan, Fragment, Image
+from nodes.sql.schema import SYSTEM_TABLE, FeedPart, FeedScan, Fragment, Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, without_estimates, writes
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.support.embedded_postgres import Schema
+from tests.support.schema_changes import putting
 from txstore.errors import StoreError
 
 TABLES = 25
@@ -100,7 +101,7 @@ def test_the_view_tries_a_definition_on_a_table_without_rows(tmp_path: Path) -> 
     """The catalog's shard tries the definition and changes its own rows in one evaluation."""
     pair = EngineAndView(random.Random(1), tmp_path / "s0.db")
     pair.engine.begin()
-    pair.engine.define(CreateTable(SYSTEM_TABLE), 2)
+    pair.engine.define(putting(SYSTEM_TABLE), 2)
     pair.engine.advance(2, 1)
     pair.engine.commit()
     planned = pair.schema.plan_change("ALTER TABLE drawn ADD COLUMN more INT").planned

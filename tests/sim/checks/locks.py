@@ -26,7 +26,7 @@ from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
 from nodes.core.txn.participant.lock_planning import planned_locks
 from nodes.replicas.driver import Group
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, TEXT, TableDef, as_change
+from nodes.sql.schema import CATALOG_TABLE, TEXT, TableDef
 from tests.sim.checks.lock_tree import holds, is_prefix, lock_paths, may_write
 from tests.sim.checks.priorities import PriorityMonitor
 from tests.sim.checks.reference_model import require
@@ -106,7 +106,7 @@ class LockMonitor:
         participant.finish = watched_finish  # type: ignore[method-assign]
 
     def _check_names(self, name: str, participant: Participant, active: ActiveTxn) -> None:
-        for change in [as_change(each.ddl) for each in active.fragments if each.ddl is not None]:
+        for change in [each.ddl for each in active.fragments if each.ddl is not None]:
             old = {entry.name for id in change.ids if (entry := participant.state.engine.table(id))}
             new = [each.name for each in change.put if not each.job_id and each.name not in old]
             wanted = [((CATALOG_TABLE, keys.encode([TEXT], [each])), Mode.X) for each in new]

@@ -33,7 +33,7 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, Ddl, Image, TableDef, as_change
+from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, Image, TableDef
 from tests.sim.checks.lock_tree import lock_paths, may_write
 from tests.sim.coverage import count
 from tests.sim.env.timeline import MS, Timeline
@@ -263,9 +263,8 @@ class ShardModel:
                 self._define(prepared.ddl, entry.commit_ts)
             self._install(entry.txn, prepared.images, entry.commit_ts)
 
-    def _define(self, ddl: Ddl, ts: int) -> None:
+    def _define(self, change: Change, ts: int) -> None:
         """`ts` is FOREVER for a spill."""
-        change = as_change(ddl)
         self.version = max(self.version, change.version)
         for id in change.dropped:
             require(id in self.tables and id not in self.dropped, "15 tables", f"{self.group} drops {id} twice")

@@ -11,7 +11,7 @@ from typing import Any
 
 from nodes.sql.binding import Binder
 from nodes.sql.plan import BoundStatement
-from nodes.sql.schema import Ddl, Fragment, Image, ShardRows
+from nodes.sql.schema import Change, Fragment, Image, ShardRows
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.merge import merge
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -50,7 +50,7 @@ class SerialStore:
             self.engines[shard] = SqliteEngine(None, clock=stopped_clock)
             self._define(self.engines[shard], self.schema.changes)
 
-    def _define(self, engine: SqliteEngine, changes: list[Ddl]) -> None:
+    def _define(self, engine: SqliteEngine, changes: list[Change]) -> None:
         for change in changes:
             engine.begin()
             engine.define(change, self.ts)

@@ -14,7 +14,7 @@ from nodes.core.locks import Mode, Resource
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.core.txn.messages import Execute, Refused, StepResponse
 from nodes.core.txn.participant.write_set import WriteSet
-from nodes.sql.schema import Ddl, Image, ShardRows
+from nodes.sql.schema import Change, Image, ShardRows
 
 
 class ActiveState(IntEnum):
@@ -98,7 +98,7 @@ class ActiveTxn:
         self.begin(message, now)
         self.rows: list[ShardRows] = []  # the results of its last evaluation
         self.images: list[Image] = []  # the images of its last evaluation, or of all steps once it prepares
-        self.ddl: Ddl | None = None
+        self.ddl: Change | None = None
         self.min_commit_ts = 0  # it commits above this, the largest oracle value seen when it went in flight
         self.seen_ts = 0  # the largest applied commit_ts when its latest step ended
         self.early_outcome: bool | None = None  # False if an abort arrived before it could take effect

@@ -29,7 +29,6 @@ from nodes.sql.schema import (
     LockMode,
     TableDef,
     WaitPolicy,
-    as_change,
 )
 from nodes.sql.time_budget import BudgetExceeded
 
@@ -133,8 +132,7 @@ def stale_names(state: ShardState, active: ActiveTxn) -> tuple[int, int] | None:
 
 def ddl_to_spill(fragments: Sequence[Fragment]) -> Change | None:
     """Returns the schema change that must be in the store before the transaction's next step, if there is one."""
-    ddl = fragments[0].ddl if fragments and fragments[0].spills_ddl else None
-    return None if ddl is None else as_change(ddl)
+    return fragments[0].ddl if fragments and fragments[0].spills_ddl else None
 
 
 def image_locks(engine: Engine, held: Mapping[Resource, Mode], images: Sequence[Image]) -> dict[Resource, Mode]:

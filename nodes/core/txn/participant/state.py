@@ -52,10 +52,9 @@ from nodes.sql.schema import (
     TEXT,
     UNCOMMITTED,
     WIDE_BYTES,
-    Ddl,
+    Change,
     Fragment,
     Image,
-    as_change,
     definition_id,
 )
 from txstore.errors import ReplicaStopped, SnapshotTooOld
@@ -363,7 +362,7 @@ class ShardState:
                 for table in sorted(spilled.tables):
                     self.watches.record(table, entry.commit_ts)
             if prepared.ddl is not None:
-                for table in as_change(prepared.ddl).dropped:
+                for table in prepared.ddl.dropped:
                     self.watches.record(table, entry.commit_ts)
             self._record_commit(prepared.images, entry.commit_ts)
 
@@ -476,12 +475,12 @@ class WriteBuffer:
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
         # These are in log order. A tuple is a commit as (ddl, images, commit_ts), and an EndTxn commits spills.
-        self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
+        self._changes: list[tuple[Change | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
         self.image_count = 0  # as `_weight`, but each spill or undo counts as MAX_IMAGES
         self._weight = 0
 
     def change(
-        self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, Mode]], commit_ts: int
+        self, ddl: Change | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, Mode]], commit_ts: int
     ) -> None:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
@@ -603,7 +602,7 @@ def _weight_of(images: Sequence[Image]) -> int:
     return len(images) + sum([image.old_bytes for image in images]) // WIDE_BYTES
 
 
-def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts: int) -> None:
+def _commit(engine: Engine, ddl: Change | None, images: Sequence[Image], commit_ts: int) -> None:
     if ddl is not None:
         engine.define(ddl, commit_ts)
     if images:

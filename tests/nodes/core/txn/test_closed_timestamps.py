@@ -20,10 +20,11 @@ from nodes.core.txn.messages import (
     SnapshotRefused,
     SnapshotRows,
 )
-from nodes.sql.schema import AddColumns, ColumnDef, Fragment, Lock
+from nodes.sql.schema import ColumnDef, Fragment, Lock
 from nodes.workers.tasks import decode_rows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.nodes.storage.bank import ACCOUNTS
+from tests.support.schema_changes import putting
 
 FIRST = new_id(1, "s1")
 TXN = new_id(2)
@@ -163,7 +164,7 @@ def test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_new
     leader.apply()
     before = leader.slot
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT"))
-    ddl = AddColumns(msgspec.structs.replace(ACCOUNTS, version=2, columns=columns), 1)
+    ddl = putting(msgspec.structs.replace(ACCOUNTS, version=2, columns=columns))
     leader.receive(execute(NEXT, Fragment(0, "", [], [(2, 1)], [Lock(2, b"", "X")], True, ddl=ddl)))
     leader.apply()
     leader.receive(Outcome(NEXT, True, 100, "c2"))

@@ -6,16 +6,17 @@ import msgspec
 
 from nodes.core.locks import Mode
 from nodes.core.txn.messages import Outcome, RefusalCause, Refused, Voted
-from nodes.sql.schema import AddColumns, ColumnDef, DropTable, Fragment, Lock
+from nodes.sql.schema import ColumnDef, Fragment, Lock
 from tests.nodes.core.txn.fakes import ShardReplica, execute, update
 from tests.nodes.core.txn.shard_cases import COMMITTED, OLD, TXN, YOUNG, prepared
 from tests.nodes.storage.bank import ACCOUNTS
+from tests.support.schema_changes import dropping, putting
 
 
 def add_column(version: int = 2, catalog: int = -1) -> Fragment:
     """Returns ALTER TABLE accounts ADD COLUMN credit, planned with version 1."""
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT", has_default=True, default=5))
-    ddl = AddColumns(msgspec.structs.replace(ACCOUNTS, version=version, columns=columns), 1)
+    ddl = putting(msgspec.structs.replace(ACCOUNTS, version=version, columns=columns))
     return Fragment(0, "", [], [(2, 1)], [Lock(2, b"", "X")], True, ddl=ddl, catalog=catalog)
 
 
@@ -54,7 +55,7 @@ def test_a_new_leader_applies_ddl_that_the_old_one_prepared() -> None:
     recovered.receive(COMMITTED)
     recovered.apply()
     assert (recovered.engine.catalog_version, len(recovered.locks)) == (2, 0)
-    recovered.receive(execute(YOUNG, Fragment(0, "", [], [(2, 2)], [Lock(2, b"", "X")], True, ddl=DropTable(2, 3))))
+    recovered.receive(execute(YOUNG, Fragment(0, "", [], [(2, 2)], [Lock(2, b"", "X")], True, ddl=dropping(2, 3))))
     recovered.apply()
     recovered.receive(Outcome(YOUNG, True, 90, "c2"))
     recovered.apply()

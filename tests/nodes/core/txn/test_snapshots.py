@@ -16,10 +16,11 @@ from nodes.core.txn.messages import (
     SnapshotRows,
 )
 from nodes.core.txn.participant import snapshot_reads
-from nodes.sql.schema import AddColumns, ColumnDef, Fragment, Lock
+from nodes.sql.schema import ColumnDef, Fragment, Lock
 from nodes.workers.tasks import decode_rows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.nodes.storage.bank import ACCOUNTS
+from tests.support.schema_changes import putting
 
 TXN = new_id(2)
 NEXT = new_id(3)
@@ -201,7 +202,7 @@ def test_the_catalog_version_is_reported_after_a_round() -> None:
 def test_an_old_plan_reads_only_below_a_ddl_and_a_new_plan_at_any_time() -> None:
     shard = ShardReplica()
     columns = (*ACCOUNTS.columns, ColumnDef("credit", "INT"))
-    ddl = AddColumns(msgspec.structs.replace(ACCOUNTS, version=2, columns=columns), 1)
+    ddl = putting(msgspec.structs.replace(ACCOUNTS, version=2, columns=columns))
     shard.receive(execute(TXN, Fragment(0, "", [], [(2, 1)], [Lock(2, b"", "X")], True, ddl=ddl)))
     shard.apply()
     assert read(shard, 100) == []
