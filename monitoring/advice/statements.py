@@ -1,7 +1,7 @@
 """Finds the two usual causes of slow statements: a missing index, and an N+1 loop.
 
-The nodes name the suspects (nodes/sql/index_advice.py and nodes/gateway/base/loops.py). These rules judge whether they
-matter, from the stored statistics of a `Selection`. Each yields its costliest advice first.
+The nodes name the suspects (nodes/sql/index_advice.py and nodes/gateway/statistics/loops.py). These rules judge whether
+they matter, from the stored statistics of a `Selection`. Each yields its costliest advice first.
 """
 
 from __future__ import annotations

@@ -8,5 +8,8 @@ Each layer imports only those below it:
     copy_requests.py                        turns a COPY in a request into an INSERT or a SELECT
     execution/                              plans and runs statements
     dispatch/                               talks to shards, coordinators and other gateways
-    base/                                   provides what all of them use
+    authorization/, statistics/             decide what a client may do, and count what it does
+    snapshots.py                            tracks the snapshots that clients read in several requests
+    catalog/, failures/                     show the schema, and turn a failure into a restart or an error
+    tasks.py, host.py                       run coroutines, and define what the gateway needs from its node
 """

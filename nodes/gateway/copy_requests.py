@@ -20,8 +20,8 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.tasks import Future, deadline_after
 from nodes.gateway.execution.services import Services
+from nodes.gateway.tasks import Future, deadline_after
 from nodes.pgwire.conversions import OTHER_FORM, ParseCopy, ReadWholeCopy, WriteWholeCopy
 from nodes.pgwire.copy_statement import COLUMNS
 from txstore.errors import NotSupported

@@ -18,8 +18,8 @@ from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.deadlocks import DETECTOR_GROUP
 from nodes.core.txn.gateway.session import SessionState
 from nodes.core.txn.messages import Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitKind
-from nodes.gateway.base.errors import describe_lock, describe_named_lock, key_values
 from nodes.gateway.execution.services import Services
+from nodes.gateway.failures.errors import describe_lock, describe_named_lock, key_values
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.sql.schema import entry_id

@@ -20,12 +20,12 @@ from typing import Any
 import msgspec
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.tasks import Canceller, Future, Task, deadline_after
 from nodes.gateway.dispatch import as_of
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import decoded
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.tasks import Canceller, Future, Task, deadline_after
 from nodes.sql import feed
 from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPhase, FeedPosition, MergeChanges, StreamChanges

@@ -24,10 +24,7 @@ from nodes.core.txn.messages import (
     StepResponse,
     WaitGraphRequest,
 )
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.snapshots import SnapshotRegistry
-from nodes.gateway.base.tasks import Canceller, Deadlines, Task
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.copy_requests import copy_out
 from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
@@ -43,8 +40,11 @@ from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
+from nodes.gateway.host import GatewayHost
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.gateway.snapshots import SnapshotRegistry
+from nodes.gateway.tasks import Canceller, Deadlines, Task
 from nodes.gateway.temporary import TemporarySweeper
 from nodes.messages import (
     ForwardRequest,

@@ -18,9 +18,9 @@ from nodes.constants import SYSTEM_SHARD
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import SchemaChangeHeartbeat, SnapshotHeartbeat, TxnHeartbeat
-from nodes.gateway.base.errors import txn_timed_out
 from nodes.gateway.dispatch.reads import LeaderRead
 from nodes.gateway.execution.services import Services
+from nodes.gateway.failures.errors import txn_timed_out
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 

@@ -27,10 +27,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import SessionState, TxnSession
-from nodes.gateway.base.errors import GatewayCause, txn_timed_out
-from nodes.gateway.base.loops import LoopFinder
-from nodes.gateway.base.ownership import ownership_error
-from nodes.gateway.base.tasks import Future, Task, deadline_after
+from nodes.gateway.authorization.ownership import ownership_error
 from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
@@ -42,6 +39,9 @@ from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
+from nodes.gateway.failures.errors import GatewayCause, txn_timed_out
+from nodes.gateway.statistics.loops import LoopFinder
+from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders.activity import BULK_ROWS, TIMED_OUT, RequestKind, Tally, outcome_of
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of

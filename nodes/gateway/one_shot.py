@@ -27,10 +27,6 @@ from msgspec.structs import replace as replace_fields
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
-from nodes.gateway.base.errors import GatewayCause, StalePlan, is_fenced
-from nodes.gateway.base.loops import LoopFinder
-from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
-from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
@@ -48,6 +44,10 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
+from nodes.gateway.failures.errors import GatewayCause, StalePlan, is_fenced
+from nodes.gateway.failures.restarts import Reason, Restart, as_writes, in_pages, with_restarts
+from nodes.gateway.statistics.loops import LoopFinder
+from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of

@@ -12,9 +12,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.gateway.tasks import Task
 from nodes.sql.schema import EntryKind, quote
 from txstore.errors import StoreError
 from txstore.protocol import library_sql, restoring, temporary

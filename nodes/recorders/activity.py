@@ -93,7 +93,7 @@ class RequestCounters:
         self._current[kind] += 1
 
     def abort(self, cause: str) -> None:
-        """Counts an abort. nodes/gateway/base/errors.py lists the causes."""
+        """Counts an abort. nodes/gateway/failures/errors.py lists the causes."""
         self.add(Tally.ABORTED)
         self.causes[cause] += 1
 

@@ -27,7 +27,7 @@ from typing import Any, cast
 from nodes.core.consistency_check import DigestMismatch, DigestRequest, DigestResponse, DigestRows
 from nodes.core.engine import Digest, Engine, TableRange
 from nodes.core.txn.participant.state_machine import Shard
-from nodes.gateway.base.ownership import SYSTEM_USER
+from nodes.gateway.authorization.ownership import SYSTEM_USER
 from nodes.replicas.interfaces import Replica
 from nodes.sql.schema import UNCOMMITTED, TableDef
 from txstore.errors import StoreDamaged, StoreError

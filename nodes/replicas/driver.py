@@ -70,7 +70,7 @@ from nodes.core.txn.messages import ClosedTimestampResponse, ReadIndexResponse
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.core.work import CorruptionDetected, Work, WorkCallback
 from nodes.environment import Environment, JournalWriter, Network
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.sessions.manager import SessionManager
 from nodes.messages import (
@@ -861,7 +861,7 @@ class Driver:
         if group.group == SYSTEM_SHARD and not group.log.needs_snapshot:
             self.catalog.read_from(engine)
 
-    # -- services for the gateway and the groups (`GatewayHost` in nodes/gateway/base/host.py documents them)
+    # -- services for the gateway and the groups (`GatewayHost` in nodes/gateway/host.py documents them)
 
     def send(self, node: int, target: str, message: Any) -> None:
         self._send(node, GATEWAY_CODE if target == GATEWAY else ids.group_code(target), message)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import bisect
 import heapq
 
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.catalog.committed import Catalog
+from nodes.gateway.host import GatewayHost
 from nodes.sql.databases import (
     all_databases,
     database_def,

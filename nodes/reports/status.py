@@ -34,7 +34,7 @@ wide status has `nodes`, other nodes' groups, `per_second` (second, committed, a
   `stores_taken_over` counts the store copies that it received because it could not catch up from the log.
 - `oldest_ms` is the age of the oldest transaction in doubt at any serving leader.
 - Journal segments up to `released` are deleted, at the latest when the next segment begins.
-- `requests` and `aborts` (by cause, see nodes/gateway/base/errors.py) count since each answering node started.
+- `requests` and `aborts` (by cause, see nodes/gateway/failures/errors.py) count since each answering node started.
 """
 
 from __future__ import annotations

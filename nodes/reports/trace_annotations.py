@@ -11,7 +11,7 @@ not at all.
 
 from __future__ import annotations
 
-from nodes.gateway.base.ownership import SYSTEM_USER, ownership_error
+from nodes.gateway.authorization.ownership import SYSTEM_USER, ownership_error
 from txstore.errors import BadRequest, NotFound, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import MAX_ANNOTATIONS, TraceAnnotation, TraceStep

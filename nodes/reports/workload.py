@@ -17,11 +17,11 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import AttemptState
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state_machine import Shard
-from nodes.gateway.base.errors import describe_lock, key_values
-from nodes.gateway.base.ownership import SYSTEM_USER
-from nodes.gateway.base.snapshots import SnapshotUsage
+from nodes.gateway.authorization.ownership import SYSTEM_USER
+from nodes.gateway.failures.errors import describe_lock, key_values
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.gateway.snapshots import SnapshotUsage
 from nodes.postgres.catalog.database import table_oid
 from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of

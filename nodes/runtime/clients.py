@@ -18,10 +18,10 @@ from msgspec.structs import replace
 from nodes.constants import ORACLE_GROUP
 from nodes.core.membership import MembershipAction, MembershipCommand, NodeDescriptor
 from nodes.core.oracle import at_ms
-from nodes.gateway.base.ownership import ANY_USER, SYSTEM_USER, cancel_error
-from nodes.gateway.base.tasks import Canceller, deadline_after
+from nodes.gateway.authorization.ownership import ANY_USER, SYSTEM_USER, cancel_error
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.sessions.manager import SessionManager
+from nodes.gateway.tasks import Canceller, deadline_after
 from nodes.messages import response_codec
 from nodes.network.connection import Connection
 from nodes.reports import listing, trace_annotations

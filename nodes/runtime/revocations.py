@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.ownership import SYSTEM_USER
-from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.authorization.ownership import SYSTEM_USER
 from nodes.gateway.gateway import Gateway
+from nodes.gateway.tasks import deadline_after
 from nodes.storage.files import FileSystem
 from txstore.errors import AuthenticationFailed, StoreError
 from txstore.protocol.applications import CREDENTIALS_TABLE

@@ -19,7 +19,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from nodes.gateway.base.ownership import missing_right
+from nodes.gateway.authorization.ownership import missing_right
 from txstore.errors import Forbidden
 from txstore.protocol import library_sql, messages
 from txstore.protocol.applications import (

@@ -1,8 +1,8 @@
 """Defines how a statement stops when it needs more than its run has got: the right to write, an advisory lock, or the
 rows of a statistics view.
 
-The gateway provides what was missing, and restarts the statement (nodes/gateway/base/restarts.py). A client sees these
-errors only where the statement cannot run again.
+The gateway provides what was missing, and restarts the statement (nodes/gateway/failures/restarts.py). A client sees
+these errors only where the statement cannot run again.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
-from nodes.gateway.base.statistics import PERIOD_TICKS
+from nodes.gateway.statistics.collector import PERIOD_TICKS
+from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
 from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession

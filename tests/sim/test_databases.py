@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import Finish, Outcome
 from nodes.core.txn.participant.state import ShardState
-from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.ddl import online
 from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.tasks import Task
 from nodes.postgres import worker
 from nodes.postgres.client import connection
 from nodes.sql import keys

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.code import CodeExecutor
+from nodes.gateway.tasks import Future
 from tests.sim.env.timeline import MS
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation

@@ -10,8 +10,8 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.known_statements import ReadRun
+from nodes.gateway.tasks import Future
 from nodes.recorders.activity import BULK_ROWS, RequestKind
 from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND

@@ -10,8 +10,8 @@ import pytest
 
 from nodes.constants import Constants
 from nodes.core.oracle import at_ms
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.access import SnapshotAccess
+from nodes.gateway.tasks import Future
 from nodes.reports.workload import WorkloadReport
 from tests.sim.coverage import counting
 from tests.sim.env.timeline import MS, SECOND

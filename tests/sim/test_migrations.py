@@ -12,8 +12,8 @@ import pytest
 
 from nodes.constants import Constants
 from nodes.core.txn.participant import spilling
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
+from nodes.gateway.tasks import Future
 from tests.sim.checks.catalogs import check_settled
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_response

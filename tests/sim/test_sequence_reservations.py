@@ -10,7 +10,7 @@ import pytest
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import SequenceRequest
 from nodes.core.txn.participant.sequences import IDLE_TICKS, RESERVED_VALUES
-from nodes.gateway.base.tasks import Task
+from nodes.gateway.tasks import Task
 from nodes.sql.schema import SequenceState
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster, lockstep

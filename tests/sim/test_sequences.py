@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.ddl.changer import SchemaChanger
+from nodes.gateway.tasks import Future
 from tests.sim.scripting import SqlClient, until, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol.messages import TxnOp

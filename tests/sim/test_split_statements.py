@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution import table_cache
 from nodes.gateway.execution.ddl import template_copy
+from nodes.gateway.tasks import Future
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, forget_splits, rows, start

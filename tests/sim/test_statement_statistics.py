@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from nodes.gateway.base.statistics import PERIOD_TICKS
+from nodes.gateway.statistics.collector import PERIOD_TICKS
 from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA

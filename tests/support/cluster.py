@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.constants import Constants
-from nodes.gateway.base.errors import GatewayCause
+from nodes.gateway.failures.errors import GatewayCause
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import logs
 from tests.support.processes import die_with_parent, is_alive, is_stopped

@@ -21,10 +21,10 @@ from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachabl
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import Decided, Finished, LeaderRedirect, RefusalCause, Refused, Voted, Wound
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.errors import GatewayCause, cause_of, error_of
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.tasks import Deadlines, Future
+from nodes.gateway.catalog.committed import Catalog
+from nodes.gateway.failures.errors import GatewayCause, cause_of, error_of
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import Deadlines, Future
 from nodes.sql.schema import TableDef
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids

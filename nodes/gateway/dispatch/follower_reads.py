@@ -31,7 +31,7 @@ from nodes.core.txn.messages import (
     SnapshotRefused,
     SnapshotRows,
 )
-from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.host import GatewayHost
 from nodes.sql.schema import Fragment
 
 KEEP_POLLING_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read

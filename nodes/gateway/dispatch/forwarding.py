@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 from nodes.core.host import GATEWAY
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import deadline_after
 from nodes.messages import ForwardRequest, ForwardResponse
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.ids import node_name

@@ -16,7 +16,7 @@ import msgspec
 
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse
-from nodes.gateway.base.ownership import key_of
+from nodes.gateway.authorization.ownership import key_of
 from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TransactionAborted, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.json_numbers import for_digest

@@ -27,7 +27,7 @@ from nodes.core.limits import may_run_inline
 from nodes.core.locks import CONFLICT, JOIN, MODES, Mode, Resource
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import LeaderState, ReadIndexRequest, ReadIndexResponse
-from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.host import GatewayHost
 from nodes.sql.schema import Fragment
 
 MAX_SHARDS = 16  # with more shards, most requests would concern shards that the statement never reads

@@ -33,12 +33,12 @@ from nodes.core.txn.messages import (
     SnapshotRefused,
     SnapshotRows,
 )
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.tasks import Canceller, Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import ClosedTimestamp, ClosedTimestamps, FollowerRead, StalenessBound
 from nodes.gateway.dispatch.local_reads import LocalReads
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import Canceller, Future
 from nodes.sql.schema import Fragment
 from txstore.errors import BadRequest, NotFound, StoreError, Unavailable
 

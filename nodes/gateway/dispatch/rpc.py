@@ -35,12 +35,12 @@ from nodes.core.txn.messages import (
     TxnStatusResponse,
     WatchTable,
 )
-from nodes.gateway.base.catalog import Catalog, VersionCallback
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.ownership import SYSTEM_USER, key_of, ownership_error
-from nodes.gateway.base.tasks import Future, Task, deadline_after
+from nodes.gateway.authorization.ownership import SYSTEM_USER, key_of, ownership_error
+from nodes.gateway.catalog.committed import Catalog, VersionCallback
 from nodes.gateway.dispatch.idempotency import status_of_key
 from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import (
     AdminRequest,
     AdminResponse,

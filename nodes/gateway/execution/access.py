@@ -24,16 +24,16 @@ from msgspec.structs import replace
 
 from nodes.core.txn.gateway.session import SessionState, TxnSession
 from nodes.core.txn.messages import RESTART, WOULD_WAIT, RestartStep, StepResponse, concurrent_update
-from nodes.gateway.base.errors import StalePlan, table_changed
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.private_catalog import PrivateCatalog
-from nodes.gateway.base.restarts import Reason, Restart, with_restarts
-from nodes.gateway.base.tasks import Future
+from nodes.gateway.catalog.private import PrivateCatalog
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
+from nodes.gateway.failures.errors import StalePlan, table_changed
+from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather import changes
 from nodes.sql.gather.changes import TableDelta, TableWriter

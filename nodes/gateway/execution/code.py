@@ -32,12 +32,12 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.restarts import Reason, Restart
 from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import MAX_IN_MEMORY_BYTES, ExternalExecutor, GatherExecutor
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, Footprint

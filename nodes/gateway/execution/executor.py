@@ -22,8 +22,6 @@ import msgspec
 from nodes.core.limits import MAX_BYTES
 from nodes.core.txn.gateway.session import SessionState
 from nodes.core.txn.messages import is_concurrent_update
-from nodes.gateway.base.errors import StalePlan, table_changed
-from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import (
@@ -49,6 +47,8 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.undoing import UndoExecutor
+from nodes.gateway.failures.errors import StalePlan, table_changed
+from nodes.gateway.failures.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.databases import next_markers, require_database
 from nodes.sql.interruptions import SelectWrites, stopped_statement

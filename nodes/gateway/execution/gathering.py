@@ -36,9 +36,7 @@ import msgspec
 
 from nodes.core.limits import is_overflow
 from nodes.core.txn.messages import concurrent_update
-from nodes.gateway.base.cursors import seal, unseal
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.restarts import Reason, Restart
+from nodes.gateway.authorization.cursors import seal, unseal
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.bound_plans import run_bound_plan
 from nodes.gateway.execution.effects import earlier_effects, record_effects
@@ -53,6 +51,8 @@ from nodes.gateway.execution.shard_reads import (
     TableScan,
     too_many_rows,
 )
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.client.temp_files import ReadTempFile, WriteTempFile, directory_of
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import ChosenRows, EvaluateExternal

@@ -17,9 +17,9 @@ from enum import Enum, auto
 from functools import partial
 from typing import TypeVar
 
-from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
 from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, PlanKind
 from nodes.sql.schema import Fragment, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, StoreError

@@ -16,9 +16,6 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.limits import may_run_inline
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.loops import LoopFinder
-from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.reads import ReadMode, Rows
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import SnapshotAccess
@@ -27,6 +24,9 @@ from nodes.gateway.execution.isolation import Search
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, must_check_grants, parts_of
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.statistics.loops import LoopFinder
+from nodes.gateway.tasks import Future, Task
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally

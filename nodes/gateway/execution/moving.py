@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
-from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.gathering import MAX_GATHERED_BYTES, GatherExecutor
 from nodes.gateway.execution.shard_reads import TableScan, too_many_rows
+from nodes.gateway.failures.errors import StalePlan
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.moving import ClearRows, DescribeRemoved, MoveRows
 from nodes.sql import sequences

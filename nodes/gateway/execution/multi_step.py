@@ -15,11 +15,11 @@ from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Validator
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import RefusalCause, Refused
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.execution.access import NO_OP, LockingAccess, across_splits
 from nodes.gateway.execution.services import Services
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.tasks import Future, Task
 from nodes.recorders.trace import AttemptRecord
 from txstore.errors import StoreError, Unavailable
 

@@ -25,14 +25,14 @@ from typing import Any
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed
 from nodes.core.txn.messages import RefusalCause
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.tasks import Deadlines, Future, Task
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.execution.access import LockingAccess, ShardAccess
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import decoded
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import Deadlines, Future, Task
 from nodes.sql import sequences
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import unpack

@@ -6,11 +6,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.snapshots import SnapshotRegistry
-from nodes.gateway.base.statistics import StatementStatistics
-from nodes.gateway.base.tasks import Canceller
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RpcClient
@@ -18,6 +14,10 @@ from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.snapshots import SnapshotRegistry
+from nodes.gateway.statistics.collector import StatementStatistics
+from nodes.gateway.tasks import Canceller
 from nodes.postgres.routines.code import Footprint
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
-from nodes.gateway.base.errors import table_changed
 from nodes.gateway.execution.access import LatestAccess, LockingAccess, ShardAccess
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
+from nodes.gateway.failures.errors import table_changed
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck

@@ -14,10 +14,10 @@ import msgspec
 
 from nodes.core.host import GATEWAY
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.execution.statements import StatementProcessor
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.tasks import Future, Task
 from nodes.messages import SpoolRequest, SpoolResponse
 from nodes.postgres.client.temp_files import DeleteTempFiles, ReadTempFile
 from nodes.sql.gather.pages import SpoolCursor, read_spool_cursor, spool_lost

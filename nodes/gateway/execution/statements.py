@@ -19,18 +19,18 @@ from msgspec.structs import replace
 from nodes.core.limits import MAX_BYTES, bytes_of
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.work import Work
-from nodes.gateway.base.authorizer import AccessLevel, Authorizer
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.ownership import missing_right
-from nodes.gateway.base.private_catalog import PrivateCatalog
-from nodes.gateway.base.statistics import StatementStatistics
-from nodes.gateway.base.tasks import Deadlines, Future
-from nodes.gateway.base.totals import CumulativeCounters
+from nodes.gateway.authorization.authorizer import AccessLevel, Authorizer
+from nodes.gateway.authorization.ownership import missing_right
+from nodes.gateway.catalog.committed import Catalog
+from nodes.gateway.catalog.private import PrivateCatalog
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RpcClient
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.statistics.collector import StatementStatistics
+from nodes.gateway.statistics.totals import CumulativeCounters
+from nodes.gateway.tasks import Deadlines, Future
 from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound.evaluation import FALLBACKS

@@ -17,15 +17,15 @@ from typing import Any
 import msgspec
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.base.host import GatewayHost
-from nodes.gateway.base.snapshots import SnapshotRegistry
-from nodes.gateway.base.tasks import Task
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
 from nodes.gateway.execution.statements import Rows, StatementProcessor
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.host import GatewayHost
+from nodes.gateway.snapshots import SnapshotRegistry
+from nodes.gateway.tasks import Task
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.sql.feed import PAGE_BYTES

@@ -6,10 +6,10 @@ from typing import Any
 
 import msgspec
 
-from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.gathering import GatherExecutor
 from nodes.gateway.execution.shard_reads import TableScan
+from nodes.gateway.failures.errors import StalePlan
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.undoing import Draws, FindRivals, Judgement, JudgeRows, UndoRows
 from nodes.sql.plan import PlanKind

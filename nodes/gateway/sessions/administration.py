@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nodes.gateway.base.authorizer import Authorizer, denied
+from nodes.gateway.authorization.authorizer import Authorizer, denied
 from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.sql.databases import database_def, require_database

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from nodes.gateway.base.tasks import deadline_after
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.gateway.sessions.store.transactions import Transactions
+from nodes.gateway.tasks import deadline_after
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import FatalError
 from nodes.pgwire.settings import SessionSettings

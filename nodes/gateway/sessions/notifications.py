@@ -25,12 +25,12 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.base.scheduler import Semaphore
 from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, SMALL_BYTES, UserState
 from nodes.gateway.sessions.store.requests import TIMEOUT_MS, Requester
 from nodes.gateway.sessions.store.transactions import NotifyAction, NotifyCommand, TransactionBlock, Transactions
+from nodes.gateway.tasks import Future
 from nodes.pgwire import messages
 from nodes.pgwire import settings as guc
 from nodes.pgwire.errors import FatalError, sql_error

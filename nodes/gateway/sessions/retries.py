@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 
-from nodes.gateway.base.restarts import Reason, with_restarts
+from nodes.gateway.failures.restarts import Reason, with_restarts
 from nodes.gateway.sessions.base.channel import Channel, OutputPosition
 from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, UserState
 from nodes.gateway.sessions.store.transactions import Transactions

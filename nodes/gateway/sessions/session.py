@@ -12,7 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from nodes.gateway.base.tasks import deadline_after
 from nodes.gateway.execution.statements import MAX_COMPUTED
 from nodes.gateway.sessions import databases, session_functions, session_views
 from nodes.gateway.sessions.administration import AdministrationFunctions
@@ -28,6 +27,7 @@ from nodes.gateway.sessions.store.temporary import TempSchema
 from nodes.gateway.sessions.store.transactions import NotifyCommand, Transactions
 from nodes.gateway.sessions.store.user_types import UserTypeCache
 from nodes.gateway.sessions.timeouts import SessionTimeouts
+from nodes.gateway.tasks import deadline_after
 from nodes.pgwire import commands, messages, types
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import MAX_REREAD_CHARACTERS, SqlCommand

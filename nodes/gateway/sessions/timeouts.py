@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from nodes.environment import Environment
-from nodes.gateway.base.tasks import Canceller
+from nodes.gateway.tasks import Canceller
 from nodes.pgwire.settings import IDLE_IN_TRANSACTION, IDLE_SESSION, TRANSACTION_TIMEOUT, SessionSettings
 
 _ERRORS = {

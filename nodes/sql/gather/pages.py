@@ -74,7 +74,7 @@ def check_divisible(plan: GatherPlan | None) -> None:
 
 
 def read_cursor(encoded: bytes, table: TableDef, order: list[SortKey]) -> PageCursor:
-    """Decodes a cursor that the gateway has already unsealed (nodes/gateway/base/cursors.py).
+    """Decodes a cursor that the gateway has already unsealed (nodes/gateway/authorization/cursors.py).
 
     Raises BadRequest if it belongs to another table or order.
     """

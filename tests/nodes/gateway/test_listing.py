@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from nodes.core.txn.messages import CatalogVersionResponse
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.dispatch.rpc import CatalogRpc
 from nodes.reports import listing
 from nodes.sql.schema import SHARD_SLOTS, SYSTEM_TABLE, CheckDef, ColumnDef, TableDef

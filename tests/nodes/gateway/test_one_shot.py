@@ -10,7 +10,7 @@ import pytest
 from nodes.constants import Constants
 from nodes.core.txn.gateway.attempt import Aborted, Committed, Unknown
 from nodes.core.txn.messages import RefusalCause, Refused
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.recorders.activity import RequestCounters

@@ -10,7 +10,7 @@ import pytest
 
 from nodes.constants import Constants
 from nodes.core.oracle import at_ms
-from nodes.gateway.base.ownership import ANY_USER, SYSTEM_USER, key_of, ownership_error
+from nodes.gateway.authorization.ownership import ANY_USER, SYSTEM_USER, key_of, ownership_error
 from nodes.gateway.dispatch.idempotency import idempotency_key_of
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.interactive import InteractiveTxns

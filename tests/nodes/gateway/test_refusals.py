@@ -9,7 +9,7 @@ import pytest
 
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import RefusalCause, Refused
-from nodes.gateway.base.errors import CAUSES, MAX_CHARACTERS, cause_of, error_of
+from nodes.gateway.failures.errors import CAUSES, MAX_CHARACTERS, cause_of, error_of
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import ColumnDef, EntryKind, IndexDef, IndexKey, TableDef

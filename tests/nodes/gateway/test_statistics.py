@@ -6,8 +6,13 @@ import re
 from types import SimpleNamespace
 from typing import Any
 
-from nodes.gateway.base.statistics import MAX_FURTHER_SENDERS, MAX_TEXTS_PER_USER, PERIOD_TICKS, StatementStatistics
-from nodes.gateway.base.totals import MAX_STATEMENTS, CumulativeCounters
+from nodes.gateway.statistics.collector import (
+    MAX_FURTHER_SENDERS,
+    MAX_TEXTS_PER_USER,
+    PERIOD_TICKS,
+    StatementStatistics,
+)
+from nodes.gateway.statistics.totals import MAX_STATEMENTS, CumulativeCounters
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind

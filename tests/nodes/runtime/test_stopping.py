@@ -12,7 +12,7 @@ NODE_WITH_WAITING_TASK = """
 import pkgutil, sys
 from nodes import compiled
 compiled.use_sources()
-from nodes.gateway.base.tasks import Future, Task
+from nodes.gateway.tasks import Future, Task
 from nodes.runtime.node import Node
 async def batches():
     yield await Future()

@@ -14,11 +14,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess, across_splits
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.multi_step import TxnBody
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
+from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.postgres.ddl.changes import BackfillPage
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.ddl.passes import TablePass

@@ -17,7 +17,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.backfills import Backfiller
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
@@ -26,6 +25,7 @@ from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import decoded
+from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.postgres.ddl.changes import PlanDdl
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.ddl import truncation

@@ -12,12 +12,12 @@ import logging
 from functools import partial
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.changer import SchemaChanger, ddl_request
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.services import Services
+from nodes.gateway.tasks import Task
 from nodes.sql.conversion import CONVERT, has_work
 from nodes.sql.ddl.planner import PlannedChange
 from nodes.sql.privileges import ROLES_ENTRY, Roles

@@ -15,14 +15,14 @@ from __future__ import annotations
 from functools import partial
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.errors import table_changed
-from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.changer import CLEAN_UP_TICKS, SchemaChanger, commit_internal_change
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.ddl.template_copy import TemplateCopier
 from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
 from nodes.gateway.execution.services import Services
+from nodes.gateway.failures.errors import table_changed
+from nodes.gateway.tasks import Task
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, has_expired
 
 

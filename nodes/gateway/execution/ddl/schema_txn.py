@@ -15,12 +15,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from nodes.gateway.base.errors import StalePlan, table_changed
-from nodes.gateway.base.private_catalog import PrivateCatalog
+from nodes.gateway.catalog.private import PrivateCatalog
 from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.sequences import TxnSequences
 from nodes.gateway.execution.services import Services
+from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.sql.ddl.planner import PlannedChange, catalog_fragments
 from nodes.sql.schema import CATALOG_TABLE, Change, EntryKind, Fragment, Lock, LockMode
 from nodes.sql.sequences import shard_of

@@ -12,12 +12,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, across_splits
 from nodes.gateway.execution.multi_step import TxnBody
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
+from nodes.gateway.failures.errors import StalePlan
 from nodes.sql import sequences
 from nodes.sql.ddl.databases import template_changed
 from nodes.sql.gather import reads

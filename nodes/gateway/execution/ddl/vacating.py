@@ -8,8 +8,8 @@ question is ended by its own node (nodes/gateway/sessions/manager.py).
 from __future__ import annotations
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution.services import Services
+from nodes.gateway.tasks import Future
 from nodes.sql.ddl.planner import VacatedDatabase
 from txstore.errors import BadRequest
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.sessions.base.link import Link
+from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import ClientDisconnected
 from nodes.pgwire.messages import CLOSE, FLUSH, SYNC
 from txstore.errors import StoreError

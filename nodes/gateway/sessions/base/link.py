@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.sessions.base.scheduler import Scheduler
+from nodes.gateway.tasks import Future
 from txstore.errors import OutcomeUnknown, StoreError
 from txstore.protocol import relay
 

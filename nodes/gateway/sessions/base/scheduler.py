@@ -7,7 +7,7 @@ and then one backlogged user. After that, the event loop does its other work. FQ
 this (RFC 8290).
 
 Nothing preempts a task, so long work must call `RunQueue.take_turn`, or go to a worker process. The tasks are those of
-nodes/gateway/base/tasks.py, and not asyncio's. So this module also has its own `Event` and `Semaphore`.
+nodes/gateway/tasks.py, and not asyncio's. So this module also has its own `Event` and `Semaphore`.
 
 *Invariant*: an exception in a session's task ends only that task.
 """
@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any
 
 from nodes.environment import Environment
-from nodes.gateway.base.tasks import Future, Task
+from nodes.gateway.tasks import Future, Task
 
 SLICE_MS = 3
 ROUND_MS = 10

@@ -21,11 +21,11 @@ from math import inf
 from typing import NamedTuple
 from urllib.parse import quote
 
-from nodes.gateway.base.tasks import Future
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.sessions.store.requests import Requester
+from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from nodes.pgwire.settings import LOCK_TIMEOUT, SessionSettings
 from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from nodes.gateway.base.tasks import Canceller, Future
 from nodes.gateway.sessions.base.scheduler import Scheduler
+from nodes.gateway.tasks import Canceller, Future
 from nodes.pgwire.errors import cancelled, timed_out
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError, TxnOutcome

@@ -15,14 +15,14 @@ import msgspec
 
 from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.loops import LoopFinder
-from nodes.gateway.base.restarts import Reason, with_restarts
-from nodes.gateway.base.tasks import Future, deadline_after
+from nodes.gateway.failures.restarts import Reason, with_restarts
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.sessions.base.scheduler import RunQueue
 from nodes.gateway.sessions.store.interrupts import Interrupts
+from nodes.gateway.statistics.loops import LoopFinder
+from nodes.gateway.tasks import Future, deadline_after
 from txstore.errors import OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions

@@ -29,13 +29,13 @@ from sys import getsizeof
 import msgspec
 from msgspec.structs import replace
 
-from nodes.gateway.base.restarts import Reason, mark_as_writes, with_restarts
-from nodes.gateway.base.table_scope import table_scope
+from nodes.gateway.failures.restarts import Reason, mark_as_writes, with_restarts
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.gateway.sessions.store.temporary import TempSchema
 from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope, TransactionBlock, Transactions
+from nodes.gateway.statistics.table_scope import table_scope
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error

@@ -19,8 +19,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.tasks import Future, deadline_after
+from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
@@ -29,6 +28,7 @@ from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.sessions.store.requests import Requester, decoded, priority_in
+from nodes.gateway.tasks import Future, deadline_after
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error

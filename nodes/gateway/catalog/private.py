@@ -11,7 +11,7 @@ from collections.abc import Container
 import msgspec
 from msgspec.structs import replace
 
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.catalog.committed import Catalog
 from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, EntryKind, TableDef, TableOrigin
 from txstore.errors import TooLarge

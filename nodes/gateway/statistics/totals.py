@@ -1,6 +1,6 @@
 """Keeps a gateway's cumulative counters, for pg_stat_statements and pg_stat_database (txstore/protocol/totals.py).
 
-statistics.py passes on the same runs that it counts for the admin, except for txstore's own. The changed rows are
+collector.py passes on the same runs that it counts for the admin, except for txstore's own. The changed rows are
 those of table_counters.py.
 
 *Invariants*: there are at most MAX_STATEMENTS records of statements, and one for each database that exists. The
@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from copy import copy
 
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.catalog.committed import Catalog
 from nodes.sql.databases import all_databases, database_def, find_database
 from nodes.sql.plan import BoundStatement, PlanKind
 from txstore.errors import Conflict, StoreError

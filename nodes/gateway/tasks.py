@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.host import GatewayHost
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.requests import MAX_TIMEOUT_MS
 

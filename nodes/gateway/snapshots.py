@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.retention import Holds
-from nodes.gateway.base.catalog import Catalog
-from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.catalog.committed import Catalog
+from nodes.gateway.host import GatewayHost
 from txstore.errors import TransactionAborted
 from txstore.protocol.requests import Statement
 

@@ -18,7 +18,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.catalog.committed import Catalog
 from nodes.pgwire.settings import without_session
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.feed import Span

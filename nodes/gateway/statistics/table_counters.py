@@ -1,4 +1,4 @@
-"""Counts the scans and the changed rows of each table and index, for pg_stat_user_tables. statistics.py puts the counts
+"""Counts the scans and the changed rows of each table and index, for pg_stat_user_tables. collector.py puts the counts
 into its periods.
 
 A gateway counts the scans of its statements, and a shard's leader the rows that it changes, whatever has caused that.
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 
-from nodes.gateway.base.errors import TableOf
+from nodes.gateway.failures.errors import TableOf
 from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, Image, TableDef
 from txstore.protocol import temporary
 from txstore.protocol.workload import SYSTEM_PREFIX, TableCounts

@@ -15,7 +15,7 @@ from enum import Enum, auto
 from msgspec.structs import replace
 
 from nodes.core.txn.messages import is_concurrent_update
-from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.failures.errors import StalePlan
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from txstore.errors import DiskFull, SnapshotTooOld, StoreError, TooLarge, TooManyRequests, TxnOutcome
 from txstore.protocol.requests import Statement

@@ -18,10 +18,10 @@ from msgspec.structs import replace
 
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.base.errors import TableOf, key_values
-from nodes.gateway.base.loops import QUIET_TICKS, LoopFinder
-from nodes.gateway.base.table_counters import TableCounters
-from nodes.gateway.base.totals import CumulativeCounters
+from nodes.gateway.failures.errors import TableOf, key_values
+from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
+from nodes.gateway.statistics.table_counters import TableCounters
+from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.messages import LockWaited
 from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX

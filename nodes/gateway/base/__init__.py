@@ -1,1 +1,0 @@
-"""All parts of the gateway use these: its host, tasks, the catalog, errors, ownership and statistics."""
