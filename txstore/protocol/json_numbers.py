@@ -6,10 +6,7 @@ a `JsonInteger`, with which they can compute as usual, and which keep their digi
 
 from __future__ import annotations
 
-import math
 import re
-from contextlib import suppress
-from decimal import Decimal, InvalidOperation
 from typing import Any, Self
 
 import msgspec
@@ -19,7 +16,6 @@ EXTENSION_CODE = 1
 MAX_INTEGER_DIGITS = 4_000  # Python refuses to convert much longer integers, so such a number becomes a `JsonFloat`
 
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*+)(?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?")
-_SHORT_CHARACTERS = 15  # a float keeps the value of a number that is not longer
 
 
 class JsonFloat(float):
@@ -90,25 +86,3 @@ def _raw(value: Any) -> msgspec.Raw:
 
 encode_json = msgspec.json.Encoder(enc_hook=_raw).encode
 """Works like `msgspec.json.encode`, and also writes the numbers of this module, in either form."""
-
-
-def for_digest(value: Any) -> Any:
-    """Returns a value in which each number that is just another spelling of a float is that float, as 1.10 is of 1.1.
-
-    The digests that 0.5.0 and 0.4.0 have stored with idempotency keys have such numbers as floats.
-    """
-    return _decode_for_digest(msgspec.msgpack.encode(value))
-
-
-def _spelled_float(code: int, data: memoryview) -> float | Ext:
-    text = str(data, "ascii")
-    if math.isfinite(number := float(text)):
-        # Programs print a float in its shortest form, or with 16 or 17 digits.
-        spellings = (Decimal(format(number, form)) for form in ("", ".16g", ".17g"))
-        with suppress(InvalidOperation):  # the exponent is too large for a Decimal
-            if len(text) <= _SHORT_CHARACTERS or not number or Decimal(text) in spellings:
-                return number
-    return Ext(code, bytes(data))
-
-
-_decode_for_digest = msgspec.msgpack.Decoder(ext_hook=_spelled_float).decode

@@ -19,7 +19,7 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse
 from nodes.gateway.authorization.ownership import key_of
 from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TransactionAborted, TxnOutcome
 from txstore.protocol import ids
-from txstore.protocol.json_numbers import for_digest
+from txstore.protocol.old_digests import OLD_DIGEST_BYTES, old_request_digest
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     DEFAULT_TIMES,
@@ -32,9 +32,7 @@ from txstore.protocol.requests import (
 )
 
 MAX_RESULT_BYTES = 32 << 10  # a larger result is not kept, so a repeat gets the commit without its rows
-# The length of a digest tells its form. Up to 0.5.0, the JSON numbers 1.10 and 1.1 were the same parameter.
-DIGEST_BYTES = 20
-DIGEST_BYTES_050 = 16
+DIGEST_BYTES = 20  # the digests of earlier releases are recognized by another length
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")  # equal dicts must give equal digests
 _result_decoder: Any = msgspec.msgpack.Decoder(tuple[list[str], list[Result]])
@@ -51,7 +49,7 @@ class IdempotencyKey:
         self.text = text
         self.key = key
         self._content = content
-        self._digest = _digest_of(content, DIGEST_BYTES)
+        self._digest = hashlib.blake2b(_encoder.encode(content), digest_size=DIGEST_BYTES).digest()
         self._is_load = is_load
 
     def binding(self, shards: list[str], results: Results) -> KeyBinding:
@@ -65,7 +63,8 @@ class IdempotencyKey:
         if not record.txn:
             return TransactionAborted("nothing will ever be committed under this key: it is fenced")
         shards, results = _result_decoder.decode(record.result) if record.result else ([], [])
-        if not self._matches(record.digest):
+        is_old = len(record.digest) == OLD_DIGEST_BYTES
+        if record.digest != (old_request_digest(self._content) if is_old else self._digest):
             detail: dict[str, Any] = {}
             if self._is_load and results and not results[0].columns:
                 # The load may have ended this batch at another row. 0.4.0 sent its rows in another form, so their
@@ -76,16 +75,6 @@ class IdempotencyKey:
         id = ids.to_text(record.txn)
         ts = record.commit_ts
         return Reply(id, TxnState.COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
-
-    def _matches(self, stored: bytes) -> bool:
-        """Returns whether a stored digest is that of this request. One of an earlier release cannot be converted."""
-        if len(stored) == DIGEST_BYTES_050:
-            return stored == _digest_of(for_digest(self._content), DIGEST_BYTES_050)
-        return stored == self._digest
-
-
-def _digest_of(content: Any, size: int) -> bytes:
-    return hashlib.blake2b(_encoder.encode(content), digest_size=size).digest()
 
 
 def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
