@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
@@ -18,7 +17,7 @@ from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.support import postgres
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
-from txstore.protocol.requests import Statement, StatementContext
+from txstore.protocol.requests import LOCALE_SETTINGS, Statement, StatementContext
 from txstore.server.moving.access import submit
 from txstore.server.moving.source import settings
 from txstore.server.moving.source.address import Source
@@ -66,8 +65,7 @@ from txstore.server.moving.source.address import Source
 sides = settings.of_source(Source({address!r}).connect()), settings.of_store(store.operator_client(), {database!r})
 print(json.dumps(settings.differences(*sides, str, ["app"])))
 """
-INSTALLED_LOCALES = subprocess.run(["locale", "-a"], capture_output=True, text=True).stdout.split()
-needs_german = pytest.mark.skipif("de_DE.utf8" not in INSTALLED_LOCALES, reason="the host lacks the locale de_DE.UTF-8")
+needs_german = postgres.needs_locales("de_DE.UTF-8", "de_DE.ISO-8859-1")
 
 
 @pytest.fixture(scope="module")
@@ -114,7 +112,7 @@ def addresses(move: Move, server: SqlServer) -> list[str]:
 
 def answers(address: str, *queries: str) -> list[Any]:
     with psycopg.connect(address) as connection, connection.transaction(force_rollback=True):
-        return [connection.execute(query.encode()).fetchall() for query in queries]
+        return [connection.execute(query).fetchall() for query in queries]
 
 
 def differences(move: Move, server: SqlServer) -> Any:
@@ -127,14 +125,14 @@ def differences(move: Move, server: SqlServer) -> Any:
     [
         ("LOCALE_PROVIDER icu ICU_LOCALE 'de' ICU_RULES '&b < w'", "C.UTF-8"),
         pytest.param("LOCALE 'de_DE.UTF-8'", "de_DE.UTF-8", marks=[pytest.mark.long, needs_german]),
-        pytest.param("LOCALE_PROVIDER icu ICU_LOCALE 'sv' ENCODING LATIN1", "C", marks=pytest.mark.long),
+        pytest.param("LOCALE 'de_DE.ISO-8859-1' ENCODING LATIN1", "de_DE.ISO-8859-1", marks=[pytest.mark.long, needs_german]),
     ],
 )
 def test_the_application_gets_the_sources_answers(
     tmp_path: Path, server: SqlServer, admin: Connection, options: str, locale: str
 ) -> None:
     with shop(tmp_path, server, admin, options) as move:
-        for name in ("lc_monetary", "lc_numeric", "lc_time"):
+        for name in ("lc_numeric", "lc_time") if "LATIN1" in options else LOCALE_SETTINGS:  # LATIN1 has no euro sign
             admin.execute(f"ALTER DATABASE {move.database} SET {name} = '{locale}'")
         move.follow()
         at_source, in_store = addresses(move, server)
@@ -253,6 +251,21 @@ def test_a_role_has_defaults_for_one_database(server: SqlServer) -> None:
 
         store.execute("ALTER ROLE teller IN DATABASE south RESET ALL")
         assert zones("teller", "south") == ["Asia/Tokyo"]
+
+
+@pytest.mark.long
+def test_a_backup_has_the_defaults_of_a_role_in_a_database(tmp_path: Path, server: SqlServer) -> None:
+    with server.connect() as store:
+        store.execute("CREATE DATABASE saved")
+        store.execute(f"CREATE USER keeper PASSWORD '{PASSWORD}'")
+        store.execute("ALTER ROLE keeper IN DATABASE saved SET search_path = \"it's\", public")
+        store.execute("ALTER ROLE keeper RENAME TO warden")
+        server.web.manage("backup", str(tmp_path / "backup"))
+        store.execute("DROP DATABASE saved")
+    server.web.manage("restore", str(tmp_path / "backup"), "--database", "saved", "--yes")
+
+    with server.connect("warden", password=PASSWORD, dbname="saved") as store:
+        assert store.execute("SHOW search_path").fetchall() == [('"it\'s", public',)]
 
 
 def test_a_users_search_configuration_can_be_the_default(server: SqlServer) -> None:

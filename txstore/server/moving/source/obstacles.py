@@ -87,6 +87,14 @@ _OBSTACLES = [
         f"Let them hash or measure the result of convert_to, with sha256 or length. Otherwise: {_TO_UTF8}",
     ),
     _Rule(
+        f"""SELECT name FROM ({DEFINITIONS}) AS objects, pg_database WHERE datname = current_database()
+        AND current_setting('server_encoding') !~ 'UTF8|SQL_ASCII' AND datctype IN ('C', 'POSIX')
+        AND definition ~* 'to_tsvector|tsvector_update_trigger'""",
+        "Under the source's encoding and the locale C, only ASCII has letters. So the store would split the texts of"
+        " these objects into other words: {names}.",
+        _TO_UTF8,
+    ),
+    _Rule(
         _lacking_slots("max_replication_slots", "pg_replication_slots"),
         f"The move needs {NEEDED_SLOTS} free replication slots, and the source has {{names}}.",
         f"Drop unused slots, or raise max_replication_slots {_RESTART}",
