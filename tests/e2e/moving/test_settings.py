@@ -125,7 +125,9 @@ def differences(move: Move, server: SqlServer) -> Any:
     [
         ("LOCALE_PROVIDER icu ICU_LOCALE 'de' ICU_RULES '&b < w'", "C.UTF-8"),
         pytest.param("LOCALE 'de_DE.UTF-8'", "de_DE.UTF-8", marks=[pytest.mark.long, needs_german]),
-        pytest.param("LOCALE 'de_DE.ISO-8859-1' ENCODING LATIN1", "de_DE.ISO-8859-1", marks=[pytest.mark.long, needs_german]),
+        pytest.param(
+            "LOCALE 'de_DE.ISO-8859-1' ENCODING LATIN1", "de_DE.ISO-8859-1", marks=[pytest.mark.long, needs_german]
+        ),
     ],
 )
 def test_the_application_gets_the_sources_answers(
@@ -258,11 +260,11 @@ def test_a_backup_has_the_defaults_of_a_role_in_a_database(tmp_path: Path, serve
     with server.connect() as store:
         store.execute("CREATE DATABASE saved")
         store.execute(f"CREATE USER keeper PASSWORD '{PASSWORD}'")
-        store.execute("ALTER ROLE keeper IN DATABASE saved SET search_path = \"it's\", public")
+        store.execute('ALTER ROLE keeper IN DATABASE saved SET search_path = "it\'s", public')
         store.execute("ALTER ROLE keeper RENAME TO warden")
         server.web.manage("backup", str(tmp_path / "backup"))
         store.execute("DROP DATABASE saved")
-    server.web.manage("restore", str(tmp_path / "backup"), "--database", "saved", "--yes")
+    server.web.manage("restore", str(tmp_path / "backup"), "--database", "saved")
 
     with server.connect("warden", password=PASSWORD, dbname="saved") as store:
         assert store.execute("SHOW search_path").fetchall() == [('"it\'s", public',)]

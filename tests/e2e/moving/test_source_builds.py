@@ -18,11 +18,11 @@ from tests.support.sql_server import SqlServer, serve_sql
 from txstore.server.moving.source.address import Source
 from txstore.server.moving.source.dump import dump_schema
 
-TABLES = '''
+TABLES = """
 CREATE TABLE "a ""b" (id int, "c d" text DEFAULT ' ALTER COLUMN id SET (');
 ALTER TABLE "a ""b" ALTER "c d" SET (n_distinct = 5);
 CREATE MATERIALIZED VIEW copy AS SELECT id FROM "a ""b";
-'''
+"""
 BUILDS = [postgres.BINARIES_15, *map(Path, os.environ.get("MOVE_SOURCES", "").split())]
 PASSWORD = "of the shop"
 SHOP = """

@@ -6,6 +6,7 @@ Privileges name roles by their ids (txstore/protocol/roles.py). revocations.py k
 """
 
 import json
+import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -39,6 +40,7 @@ from txstore.server.backups.revocations import Revocations
 _GRANT_WORDS = {schema.VIEW: "TABLE", "domain": "TYPE", **dict.fromkeys(schema.ROUTINES, "ROUTINE")}
 # PostgreSQL's letters for the kinds of objects that have default privileges.
 _DEFAULT_WORDS = {"r": "TABLES", "S": "SEQUENCES", "f": "ROUTINES", "T": "TYPES", "n": "SCHEMAS", "L": "LARGE OBJECTS"}
+_ROLE_SETTING = re.compile(r'ALTER ROLE "(\d+)" IN DATABASE ')
 _REVOKED = "These grants were revoked later, so they are left out"
 _MAYBE_REVOKED = "The archive does not show whether these grants were revoked later, so they are left out"
 
@@ -111,6 +113,15 @@ class SavedRoles:
 
     def _is_gone(self, role: int) -> bool:
         return role >= FIRST_USER and role not in self._remaining
+
+    def with_role_settings(self, database: SchemaObject) -> SchemaObject:
+        """Returns a database's entry without the settings of roles that are gone, whose ids others may have today."""
+        kept = [
+            sql
+            for sql in schema.statements(database.script)
+            if not ((setting := _ROLE_SETTING.match(sql)) and self._is_gone(int(setting[1])))
+        ]
+        return replace(database, script="; ".join(kept))
 
     def name(self, role: int) -> str:
         """Returns the role's name for SQL: that of today, or the saved one if it is gone."""

@@ -136,7 +136,7 @@ def _restore_database(databases: HiddenDatabases, present_roles: Callable[[], Sa
     granted_entry, entry_omissions = roles.with_grants(entry, closed_because)
     granted, omissions = roles.all_with_grants(saved.objects)
     _grant(hidden, granted)
-    naming = finish(hidden, saved, granted_entry)
+    naming = finish(hidden, saved._replace(entry=roles.with_role_settings(saved.entry)), granted_entry)
     Destination(cluster).publish(lambda store: store.run([[naming]]))
     notes = grantees_note([*granted, granted_entry], roles)
     return Restored(

@@ -140,7 +140,7 @@ JOIN pg_am method ON method.oid = relam WHERE indisvalid;
 
 SELECT format('trigger %I of %s', tgname, label), label, format('%1$s AS old, %1$s AS new', sql_name),
        json_build_object(
-    'definition', replace(definition, coalesce(condition, ''), '…'), 'condition', condition,
+    'definition', replace(definition, coalesce(condition, ''), '...'), 'condition', condition,
     'state', CASE tgenabled WHEN 'O' THEN 'enabled' WHEN 'D' THEN 'disabled' WHEN 'A' THEN 'always' ELSE 'replica' END,
     'comment', obj_description(trigger.oid, 'pg_trigger'))
 FROM relations JOIN pg_trigger trigger ON tgrelid = relations.oid, pg_get_triggerdef(trigger.oid) AS definition,
