@@ -264,7 +264,7 @@ def test_a_backup_has_the_defaults_of_a_role_in_a_database(tmp_path: Path, serve
         store.execute("ALTER ROLE keeper RENAME TO warden")
         server.web.manage("backup", str(tmp_path / "backup"))
         store.execute("DROP DATABASE saved")
-    server.web.manage("restore", str(tmp_path / "backup"), "--database", "saved")
+    server.web.manage("restore", str(tmp_path / "backup"), "--database", "saved", "--as", "saved")
 
     with server.connect("warden", password=PASSWORD, dbname="saved") as store:
         assert store.execute("SHOW search_path").fetchall() == [('"it\'s", public',)]

@@ -124,8 +124,13 @@ def _name_obstacles(cluster: Cluster, database: str) -> list[Finding]:
     return []
 
 
-def check(cluster: Cluster, source: Source, database: str, show: Callable[[str], None]) -> CheckReport:
-    """Checks a move into `database`. `show` gets a few words whenever the check advances."""
+def check(
+    cluster: Cluster, source: Source, database: str, show: Callable[[str], None], mapped: dict[str, str] | None = None
+) -> CheckReport:
+    """Checks a move into `database`. `show` gets a few words whenever the check advances.
+
+    `mapped` is as for `RolePlan`.
+    """
     report = CheckReport()
     with source.connect() as conn:
         with source_errors():
@@ -133,7 +138,7 @@ def check(cluster: Cluster, source: Source, database: str, show: Callable[[str],
         report.obstacles += _name_obstacles(cluster, database) + obstacles.catalog_obstacles(conn)
         if not obstacles.is_supported_version(conn):
             return report
-        role_plan, settings = read_plans(conn, database)
+        role_plan, settings = read_plans(conn, database, mapped)
         report.obstacles += settings.obstacles() + _money_obstacles(conn, settings)
         report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn), *role_plan.notes()]
         report.differences += settings.notes()

@@ -83,11 +83,11 @@ def read_database(conn: Connection) -> SourceDatabase:
     return SourceDatabase(owner, comment, grants)
 
 
-def read_plans(conn: Connection, database: str) -> tuple[RolePlan, SettingsPlan]:
+def read_plans(conn: Connection, database: str, mapped: dict[str, str] | None = None) -> tuple[RolePlan, SettingsPlan]:
     """Returns which roles and settings a move into `database` gives the store."""
     source_roles = read_roles(conn)
     # A role's own defaults would hold in all databases of the store.
-    role_plan = RolePlan([replace(role, settings={}) for role in source_roles], database)
+    role_plan = RolePlan([replace(role, settings={}) for role in source_roles], database, mapped)
     users = [role.name for role in source_roles if role.may_log_in]
     return role_plan, SettingsPlan(of_source(conn), role_plan.name_of, users)
 

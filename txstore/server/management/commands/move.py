@@ -240,7 +240,7 @@ def _role_pair(text: str) -> tuple[str, str]:
 
 def _checked(cluster: Cluster, source: Source, database: str, mapped: dict[str, str]) -> check.CheckReport:
     with _live_line(_error_console()) as show:
-        report = check.check(cluster, source, database, show)
+        report = check.check(cluster, source, database, show, mapped)
     with closing(source.connect()) as connection:
         report.obstacles += RolePlan(read_roles(connection), database, mapped).obstacles()
     return report
