@@ -126,5 +126,5 @@ class Rereader:
 
         writing.empty_table(record.cluster, record.database, table, record.guard())
         writing.load_rows(record.cluster, record.database, table, rows, record.guard(), show, entry)
-        unfit = {oid: each for oid, each in {**record.state.unfit, table.oid: entry}.items() if each.rows}
+        unfit = {oid: kept for oid, kept in {**record.state.unfit, table.oid: entry}.items() if kept.rows}
         record.advance(replace(record.state, unfit=unfit))

@@ -88,7 +88,7 @@ def _apply_batch(txn: Transaction, database: str, changes: list[Change], unfit: 
     Only the store knows how large the replaced rows and the index entries are.
     """
     if unfit:
-        sifted = [unfit[each.table.oid].sift(each) if each.table.oid in unfit else each for each in changes]
+        sifted = [entry.sift(change) if (entry := unfit.get(change.table.oid)) else change for change in changes]
         changes = [change for change in sifted if change is not None]
     if not changes:
         return
