@@ -3,7 +3,7 @@
 | `DatabaseAccess` | rows and sequences | schema                                                  |
 |------------------|--------------------|---------------------------------------------------------|
 | CLOSED           | only reads         | privileges and temporary objects                        |
-| KEEPS_SCHEMA     | all                | also what cannot keep the source from taking the rows   |
+| KEEPS_SCHEMA     | all                | what the source can run too (postgres/ddl/way_back.py)  |
 | OPEN             | all                | all                                                     |
 
 The workers ask these questions when they plan, so a cached plan pays nothing for them. A stricter access makes all
@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from itertools import dropwhile, islice
 
 from nodes.sql.databases import database_def
-from nodes.sql.schema import IndexDef, TableDef
+from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
 from txstore.protocol import lexer, temporary
 from txstore.protocol.classifier import command_name
@@ -26,11 +26,7 @@ from txstore.protocol.requests import DatabaseAccess, StatementContext
 
 # Operators must be able to let the application in before the cutover, and to lock somebody out at any time.
 _PRIVILEGE_COMMANDS = frozenset(("GRANT", "REVOKE", "ALTER DEFAULT PRIVILEGES"))
-_ALLOWED_COMMANDS = {
-    DatabaseAccess.CLOSED: _PRIVILEGE_COMMANDS,
-    DatabaseAccess.KEEPS_SCHEMA: _PRIVILEGE_COMMANDS
-    | {"TRUNCATE", "REFRESH MATERIALIZED VIEW", "CREATE INDEX", "CREATE UNIQUE INDEX", "DROP INDEX", "COMMENT"},
-}
+_ROW_COMMANDS = frozenset(("TRUNCATE", "REFRESH", "REINDEX"))
 
 
 def access_for(database: TableDef, context: StatementContext) -> DatabaseAccess:
@@ -46,16 +42,21 @@ def write_refusal(database: TableDef, context: StatementContext, names: Iterable
 
 
 def check_schema_change(
-    database: TableDef, context: StatementContext, statements: list[str], names: list[str], dropped: list[TableDef]
+    database: TableDef, context: StatementContext, statements: list[str], is_restore: bool = False
 ) -> None:
-    """Raises BadRequest unless these statements may change the entries with these `names`, and drop the `dropped`."""
+    """Raises BadRequest unless these statements may change objects of the database that are not temporary."""
     access = access_for(database, context)
-    if access == DatabaseAccess.OPEN or all(map(temporary.schema_of, names)):
+    is_followed = access == DatabaseAccess.KEEPS_SCHEMA
+    if access == DatabaseAccess.OPEN or (is_followed and database_def(database).source and not is_restore):
         return
-    for command in map(_command_of, statements):
-        # Without a unique index, the store would accept rows that the source refuses.
-        if command not in _ALLOWED_COMMANDS[access] or (command == "DROP INDEX" and any(map(_is_unique, dropped))):
+    for sql in statements:
+        if _command_of(sql) not in _PRIVILEGE_COMMANDS and not (is_followed and is_about_rows(sql)):
             raise refusal(database)
+
+
+def is_about_rows(sql: str) -> bool:
+    """Returns whether this DDL statement leaves the definitions of all objects as they are."""
+    return _command_of(sql).partition(" ")[0] in _ROW_COMMANDS
 
 
 def refusal(database: TableDef) -> BadRequest:
@@ -69,8 +70,9 @@ def refusal(database: TableDef) -> BadRequest:
         hint = "`txstore move status` shows whether the copy is current, and what comes next."
         return BadRequest(message, sqlstate="25006", detail={"hint": hint})
     message = (
-        f'the schema of the database "{name}" must stay as it is, because the PostgreSQL database from which it was '
-        "moved still follows it; nothing was changed. Run `txstore move finish` first, which gives up the way back"
+        f'the PostgreSQL database from which "{name}" was moved still follows it, and would not get this change; '
+        "nothing was changed. After an upgrade, start the mover first. For a restore, run `txstore move finish`, which "
+        "gives up the way back"
     )
     return BadRequest(message, sqlstate="55000")
 
@@ -78,7 +80,3 @@ def refusal(database: TableDef) -> BadRequest:
 def _command_of(sql: str) -> str:
     tokens = dropwhile(";".__eq__, (token.text for token in lexer.scan(sql)))
     return command_name(list(islice(tokens, 8)))
-
-
-def _is_unique(entry: TableDef) -> bool:
-    return isinstance(entry.detail, IndexDef) and entry.detail.is_unique

@@ -21,6 +21,7 @@ import msgspec
 from txstore.protocol.namespaces import local_name
 from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import NO_GRANTS, Privileges, Role
+from txstore.protocol.schema_log import SourceServer
 from txstore.protocol.versions import VersionScan
 
 # The types that the engine compares and computes with (values/types.py).
@@ -280,6 +281,7 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     access: DatabaseAccess = DatabaseAccess.OPEN
     move: str = ""
     role_settings: tuple[tuple[int, str, str], ...] = ()  # from ALTER ROLE … IN DATABASE: a role's id, name and value
+    source: SourceServer | None = None  # the server that follows it after a move
 
 
 class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="materialized view"):

@@ -32,6 +32,7 @@ class DatabaseAction(StrEnum):
 # Only the mover may give CREATE or ALTER DATABASE these options (txstore/server/moving/access.py).
 ACCESS_OPTION = "txstore_access"
 MOVE_OPTION = "txstore_move"
+SOURCE_OPTION = "txstore_source"
 
 _HEAD = re.compile(r"((create|drop|alter|comment on) database|alter (role|user) .+ in database)( |$)", re.S)
 # In SET and SHOW, these phrases stand for the names of settings.

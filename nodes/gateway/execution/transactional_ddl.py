@@ -1,6 +1,6 @@
 """Runs the DDL statements of one transaction, whether a client holds that open or has sent it as one request.
 
-each statement:  make the change (ddl/changer.py) ── fill a new table with the rows of its query
+each statement:  make the change (ddl/changer.py) ── log it for a move's source ── fill a new table with its query
 the commit:      drop the tables with ON COMMIT DROP ── log the grants (audit.py) ── give `s0` the net change
 """
 
@@ -24,6 +24,7 @@ from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import OnCommit
 from txstore.errors import StoreError
+from txstore.protocol import schema_log
 from txstore.protocol.audit import VIA_CLIENT
 from txstore.protocol.requests import Origin, Result, Results, Statement
 
@@ -109,6 +110,11 @@ class TransactionalDdl:
             plan = await changer.run()
         # What the backfills have copied does not count as written, but what a TRUNCATE has deleted does.
         self.access.written = written | changer.deleted
+        for database, logged in plan.logged.items():
+            insert = schema_log.insert_statement(
+                database, plan.planned.catalog_version, plan.planned.change.version, logged
+            )
+            await Executor(self.gateway, self.access, 0, deadline).run_with_locks([insert], now_us, lambda bounds: None)
         return plan
 
     async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:

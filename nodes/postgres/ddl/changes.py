@@ -32,6 +32,7 @@ from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
 from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
+from nodes.postgres.ddl.way_back import with_logged_statements
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.planning.analysis import client_error_positions, refuse_physical_conversion
@@ -88,7 +89,7 @@ from nodes.sql.schema import (
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import ParameterStyle
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
-from txstore.protocol import database_commands
+from txstore.protocol import database_commands, temporary
 from txstore.protocol.classifier import is_truncate, is_type_command
 from txstore.protocol.database_commands import DatabaseAction
 from txstore.protocol.lexer import tokenize
@@ -129,14 +130,21 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             entries.database = database.entries.database
             return plan_system_change(self.request, entries)
         if any(map(grants.is_on_database, self.request.statements)):
-            return grants.plan_for_databases(database, self.request)
+            return with_logged_statements(
+                database.entries, self.request, grants.plan_for_databases(database, self.request)
+            )
         if any(map(database_commands.is_database_command, self.request.statements)):
-            return _plan_database(database, self.request)
+            return with_logged_statements(database.entries, self.request, _plan_database(database, self.request))
         plan = self._plan_objects(database)
-        _check_access(database.entries, self.request, plan)
+        # `changed` lacks the schema `public`. It has the final names of the staged entries.
+        names = plan.changed + [entry.name for entry in plan.planned.change.put if entry.kind == EntryKind.SCHEMA]
+        is_temporary = bool(names) and all(map(temporary.schema_of, names))
+        if names and not is_temporary:
+            request = self.request
+            check_schema_change(database.entries.database, request.context, request.statements, request.is_restore)
         if owners := grants.dropping_owners(database, self.request.statements):
-            return plan_drop_owned(self.request, database.entries, plan, owners)
-        return plan
+            plan = plan_drop_owned(self.request, database.entries, plan, owners)
+        return plan if is_temporary else with_logged_statements(database.entries, self.request, plan)
 
     def _plan_objects(self, database: EmbeddedDatabase) -> DdlPlan:
         """Plans a change of objects within the request's database."""
@@ -322,15 +330,6 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
         if isinstance(entry.detail, DatabaseDef) and entry.detail.locale not in (Locale(), DEFAULT_LOCALE):
             check_locale(entry.detail.locale)
     return plan
-
-
-def _check_access(entries: Catalog, request: DdlRequest, plan: DdlPlan) -> None:
-    """Raises BadRequest if a move of the database forbids the change."""
-    change = plan.planned.change
-    # `changed` lacks the schema `public`. It has the final names of the staged entries.
-    names = plan.changed + [entry.name for entry in change.put if entry.kind == EntryKind.SCHEMA]
-    dropped = [entries.by_id[id] for id in change.dropped]
-    check_schema_change(entries.database, request.context, request.statements, names, dropped)
 
 
 def _creation_in(sql: str) -> Creation:

@@ -46,11 +46,18 @@ from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
 from nodes.sql.schema import SHARED_KINDS, DatabaseDef, EntryKind, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
-from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION, DatabaseAction, DatabaseCommand
+from txstore.protocol.database_commands import (
+    ACCESS_OPTION,
+    MOVE_OPTION,
+    SOURCE_OPTION,
+    DatabaseAction,
+    DatabaseCommand,
+)
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, local_name, marker_name, namespace_of, new_namespace
 from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.restoring import FIRST_NAME_OPTION, restore_of
 from txstore.protocol.roles import ADMIN, Privileges
+from txstore.protocol.schema_log import SourceServer
 
 MAX_DATABASES = 1_000  # every embedded database lists them all
 _ALTERABLE = {"owner", "is_template", "allow_connections", "connection_limit", "tablespace"}
@@ -101,6 +108,8 @@ class DatabasePlanner:
             return self._vacating(self._drop(old))
         if ACCESS_OPTION in command.options and self._request.context.is_mover:
             return self._set_access(old, _access(command.options))
+        if SOURCE_OPTION in command.options and self._request.context.is_mover:
+            return self._set_source(old, msgspec.json.decode(command.options[SOURCE_OPTION], type=SourceServer))
         if "unicode" in command.options and self._request.is_restore:
             return self._set_locale(old, DEFAULT_LOCALE if _boolean(command.options, "unicode", False) else Locale())
         if command.action == DatabaseAction.RENAME:
@@ -203,18 +212,24 @@ class DatabasePlanner:
         if old.short_name in BUILT_IN:
             raise NotSupported(f"a move into the built-in database {old.short_name}: choose another name")
         before = database_def(old)
-        after = replace(before, access=access, move="" if access == DatabaseAccess.OPEN else before.move)
+        after = replace(before, access=access)
+        if access == DatabaseAccess.OPEN:
+            after = replace(after, move="", source=None)
         if _WIDENING.index(access) >= _WIDENING.index(before.access):
             return self._change([database_entry(old.short_name, after, old)])
         objects = _contents(self._entries, before.namespace)
         entry = database_entry(old.short_name, replace(after, renames=before.renames + 1), old)
         sequences = [obj for obj in objects if obj.kind == EntryKind.SEQUENCE]
         plan = self._change([entry, _lasting_marker(old), *sequences])
+        lock_namespace(plan.planned, before.namespace)  # a new object may belong to none of the existing ones
         preempt_all(plan.planned, objects, self._roles)
-        # Only an open database can get objects that belong to none of the locked ones.
-        if before.access == DatabaseAccess.OPEN:
-            lock_namespace(plan.planned, before.namespace)
         return plan
+
+    def _set_source(self, old: TableDef, source: SourceServer) -> DdlPlan:
+        detail = database_def(old)
+        if detail.source == source or detail.access == DatabaseAccess.OPEN:
+            return self._change([])
+        return self._change([database_entry(old.short_name, replace(detail, source=source), old)])
 
     def _vacating(self, plan: DdlPlan) -> DdlPlan:
         """Makes a plan wait for the sessions in its database. A mover ends them, because it has closed that."""

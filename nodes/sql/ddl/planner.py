@@ -57,6 +57,7 @@ from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.namespaces import marker_name, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, StatementContext, TimeSettings
 from txstore.protocol.roles import ADMIN, NO_GRANTS
+from txstore.protocol.schema_log import LoggedStatement
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_DEFINITION_BYTES = 256 << 10
@@ -274,7 +275,7 @@ def preempt_all(planned: PlannedChange, entries: Sequence[TableDef], roles: Role
     """Makes a change lock these further entries, and abort the transactions that keep it waiting."""
     assert planned.fragment is not None, "the change has an entry"
     planned.fragment.locks += [Lock(entry.id, b"", LockMode.X) for entry in entries]
-    planned.fragment.revocation = Revocation(tuple([entry.id for entry in entries]), roles.all_users())
+    planned.fragment.revocation = Revocation((CATALOG_TABLE, *[entry.id for entry in entries]), roles.all_users())
 
 
 def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:
@@ -389,6 +390,7 @@ class DdlPlan(msgspec.Struct, array_like=True):
     fill: Fill | None = None
     warnings: list[dict[str, str]] = []  # as in `Result.notices`
     vacated: VacatedDatabase | None = None
+    logged: dict[str, list[LoggedStatement]] = {}  # by the names of databases, for their sources
 
 
 def plan_change(

@@ -77,10 +77,10 @@ WRITES = [
 ALLOWED_WITH_WAY_BACK = [
     "TRUNCATE notes",
     "REFRESH MATERIALIZED VIEW totals",
-    "CREATE INDEX orders_total ON orders (total)",
-    "COMMENT ON TABLE orders IS 'moved'",
 ]
 SCHEMA_CHANGES = [
+    "CREATE INDEX orders_total ON orders (total)",
+    "COMMENT ON TABLE orders IS 'moved'",
     "CREATE TABLE more (id int)",
     "CREATE TABLE more AS SELECT 1",
     "SELECT 1 AS one INTO more",
@@ -187,14 +187,14 @@ def test_temporary_tables_work_but_do_not_lead_into_a_closed_database(connection
     assert connection.execute("SELECT id FROM notes").fetchall() == [(1,)]
 
 
-def test_the_way_back_allows_writes_and_only_the_schema_changes_that_the_source_can_ignore(
+def test_the_way_back_allows_writes_but_no_schema_change_until_the_mover_has_described_the_source(
     client: Cluster, connection: psycopg.Connection[Any]
 ) -> None:
     write = "UPDATE notes SET body = 'b' WHERE id = 1"
     assert refusal(connection, write) == ("25006", CUTOVER)
     set_access(client, Access.KEEPS_SCHEMA)
     assert connection.execute(write).rowcount == 1
-    for sql in ["SELECT ticket(), ensure_note(2)", *ALLOWED_WITH_WAY_BACK, "DROP INDEX orders_total"]:
+    for sql in ["SELECT ticket(), ensure_note(2)", *ALLOWED_WITH_WAY_BACK]:
         connection.execute(sql)
     assert {sql: refusal(connection, sql) for sql in SCHEMA_CHANGES} == dict.fromkeys(SCHEMA_CHANGES, ("55000", FINISH))
     set_access(client, Access.OPEN)

@@ -55,7 +55,7 @@ class Twins:
         return txn.reply.commit_ts
 
     def way_back(self) -> way_back.WayBack:
-        return way_back.WayBack(self.cluster, self.database, self.conn, NAME, self.tables)
+        return way_back.WayBack(self.cluster, self.database, self.conn, NAME)
 
     def position(self) -> int:
         return self.at_source(f"SELECT ts FROM {NAME}.position")[0][0]

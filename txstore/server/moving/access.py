@@ -14,10 +14,11 @@ from __future__ import annotations
 from typing import Any
 from uuid import uuid4
 
+import msgspec
 from psycopg.sql import Identifier, Literal
 
 from txstore.client import Cluster
-from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION
+from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION, SOURCE_OPTION
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     DatabaseInfo,
@@ -28,8 +29,9 @@ from txstore.protocol.requests import (
     StatementContext,
 )
 from txstore.protocol.requests import DatabaseAccess as Access
+from txstore.protocol.schema_log import SourceServer
 
-__all__ = ["Access", "access_change", "closed_creation", "find_database", "mover_statement", "submit"]
+__all__ = ["Access", "access_change", "closed_creation", "find_database", "mover_statement", "source_change", "submit"]
 
 TIMEOUT_S = 300.0  # for a request that may change the schema
 
@@ -65,6 +67,13 @@ def access_change(database: str, access: Access) -> Statement:
     It also rewrites the definitions of all sequences, and raises TooLarge if those exceed 1 MiB (about 2,000 of them).
     """
     sql = f"ALTER DATABASE {Identifier(database).as_string()} {ACCESS_OPTION} '{access}'"
+    return mover_statement(DEFAULT_DATABASE, sql)
+
+
+def source_change(database: str, source: SourceServer) -> Statement:
+    """Returns the statement that describes the database's source. That lasts until its access becomes OPEN."""
+    description = msgspec.json.encode(source).decode().replace("'", "''")
+    sql = f"ALTER DATABASE {Identifier(database).as_string()} {SOURCE_OPTION} '{description}'"
     return mover_statement(DEFAULT_DATABASE, sql)
 
 

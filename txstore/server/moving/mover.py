@@ -34,7 +34,7 @@ from txstore.protocol.requests import Statement
 from txstore.server.backups import dump
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
 from txstore.server.backups.terminal import one_line
-from txstore.server.moving import reading, schema, way_back, writing
+from txstore.server.moving import reading, schema, schema_log, way_back, writing
 from txstore.server.moving.access import Access, access_change
 from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
 from txstore.server.moving.errors import FenceBlocked, MoveError, SourceUnavailable, UnfitRows, is_transient
@@ -392,6 +392,7 @@ class _Attempt:
                 if not order.accepts_differences and (differences := self._known_differences()):
                     self._answer(order, False, differences)
                     return
+                schema_log.open_log(self._cluster, self._database, self._control)
                 self._progress.activity = "adding the triggers to the source"
                 fence.prepare_fence(self._control, self._name, FENCE_TIMEOUT_S)
                 self._views.copy()  # the pause would have to copy a view that was refreshed meanwhile
@@ -463,7 +464,7 @@ class _Attempt:
                 return False
             if record.state.unfit:
                 raise self._unfit_rows()
-            schema_watch.check_schema(self._control, self._plan.fingerprints)
+            schema_watch.check_schema(self._control, self._plan.fingerprints, is_final=True)
             views.refuse_running_refresh(self._control)
             self._views.copy()
             sequences = catalog.read_sequences(self._control)
@@ -480,7 +481,8 @@ class _Attempt:
     @cached_property
     def _way_back(self) -> WayBack:
         self._drop_slot()
-        return WayBack(self._cluster, self._database, self._control, self._name, self._plan.tables)
+        schema_log.open_log(self._cluster, self._database, self._control)  # the source may have changed
+        return WayBack(self._cluster, self._database, self._control, self._name)
 
     def _drop_slot(self) -> None:
         self._stream_resources.close()
@@ -489,7 +491,10 @@ class _Attempt:
     def _update_source(self) -> int:
         """Gives the source all commits up to now, and returns their timestamp."""
         started_at = time.time()
+        migration_count = self._way_back.migration_count
         ts = self._way_back.catch_up()
+        if self._way_back.migration_count != migration_count:
+            self._cancel_verification()  # its snapshot may no longer fit the source's schema, so it begins again
         self._reporter.current_at = lambda: started_at
         return ts
 

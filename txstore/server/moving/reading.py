@@ -65,13 +65,13 @@ def version_pages(cluster: Cluster, ids: list[int], after: int, until: int) -> I
         yield from dump.pages(cluster, VersionScan(shard, after, until, ids, with_replaced=after > 0))
 
 
-def read_sequences(cluster: Cluster, database: str) -> list[SequenceValue]:
-    """Returns the state of each sequence.
+def read_sequences(cluster: Cluster, database: str, ts: int = 0) -> list[SequenceValue]:
+    """Returns the state of each sequence at `ts`, or now.
 
     A node advances a sequence's row before it hands out values. So no state is behind a value that was handed out, but
     that of a sequence which was used in the last seconds may be up to 48 values ahead.
     """
-    ts, definitions = dump.read_definitions(cluster, 0, 0)
+    ts, definitions = dump.read_definitions(cluster, 0, ts)
     sequences = user_objects(definitions, schema.SEQUENCE, namespace(cluster, database))
     ids = [sequence.object.id for sequence in sequences.values()]
     rows = {row.table: row.values for page in version_pages(cluster, ids, 0, ts) for row in page.rows}

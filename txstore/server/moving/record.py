@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from txstore.client import Cluster
 from txstore.errors import UNDEFINED_TABLE, StoreError
-from txstore.protocol import ids
+from txstore.protocol import ids, schema_log
 from txstore.protocol.requests import Statement
 from txstore.server.backups import dump
 from txstore.server.moving.access import submit
@@ -288,7 +288,9 @@ class Record:
         return None if answer is None or answer.id == order.id else order
 
     def delete(self) -> None:
-        self._submit([self.guard(), Statement(_DELETE, [self.database])])
+        self.cluster.execute(schema_log.CREATE_TABLE, timeout=TIMEOUT_S)
+        deletions = [Statement(sql, [self.database]) for sql in (_DELETE, schema_log.CLEAR)]
+        self._submit([self.guard(), *deletions])
 
     def _renewed(self, order: Order) -> Order:
         return replace(order, expires_at=_cluster_time(self.cluster) + ORDER_LIFETIME_S)

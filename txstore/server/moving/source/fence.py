@@ -85,11 +85,24 @@ def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
     with _giving_up():
         if not _has_view(conn, name):
             change_schema(conn, name, [], _helper_objects(conn, name), timeout_s)
-        for table, has_rows, has_triggers in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
-            steps = [_DROP_TRIGGERS] if has_triggers else []
-            steps += [_ADD_TRIGGER, _ADD_ROW_TRIGGER] if has_rows else [_ADD_TRIGGER]
-            sql = "; ".join(steps).format(name=name, table=table)
+        for table, sql in _missing_triggers(conn, name):
             change_schema(conn, name, [table], sql, timeout_s, _LONGEST_WAIT_S)
+
+
+def extend_fence(conn: Connection, name: str) -> None:
+    """Fences the tables that the open transaction has created, or whose triggers it has switched. It must pass the
+    fence itself.
+    """
+    for _, sql in _missing_triggers(conn, name):
+        conn.execute(sql)
+
+
+def _missing_triggers(conn: Connection, name: str) -> Iterator[tuple[str, str]]:
+    """Yields each table that the fence does not cover, with the statements that change this."""
+    for table, has_rows, has_triggers in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
+        steps = [_DROP_TRIGGERS] if has_triggers else []
+        steps += [_ADD_TRIGGER, _ADD_ROW_TRIGGER] if has_rows else [_ADD_TRIGGER]
+        yield table, "; ".join(steps).format(name=name, table=table)
 
 
 def raise_fence(conn: Connection, name: str, timeout_s: float) -> None:

@@ -27,13 +27,14 @@ from txstore.server.moving.source.names import NAME_PATTERN
 _ROW = "TXM01"
 _DONE = "TXM02"
 
+_FIND_OWNER = "SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = %s"
 _FIND_RUNNER = """
-SELECT pg_get_userbyid(relowner), 'txstore_runner_' || relowner, EXISTS (
-    SELECT FROM pg_class AS runner WHERE relnamespace = pg_my_temp_schema()
-        AND (relname, relowner) = ('txstore_runner_' || target.relowner, target.relowner))
-FROM pg_class AS target WHERE oid = %s"""
+SELECT 'txstore_runner_' || role.oid, EXISTS (
+    SELECT FROM pg_class WHERE relnamespace = pg_my_temp_schema()
+        AND (relname, relowner) = ('txstore_runner_' || role.oid, role.oid))
+FROM pg_roles AS role WHERE rolname = %s"""
 # The first statement passes the fence, which would refuse the GRANT. An index needs a function that claims to be
-# IMMUTABLE, and only one that does not may write.
+# IMMUTABLE, and only one that does not may write. REASSIGN OWNED may have given an earlier runner away.
 _CREATE_RUNNER = f"""
 SELECT set_config('txstore.mover', nspname, true) FROM pg_namespace
     WHERE nspname ~ '{NAME_PATTERN}' AND pg_has_role(nspowner, 'MEMBER');
@@ -59,6 +60,7 @@ END $$;
 CREATE OR REPLACE FUNCTION pg_temp.txstore_condition(bool) RETURNS bool IMMUTABLE LANGUAGE plpgsql
     AS 'BEGIN RETURN pg_temp.txstore_run(); END';
 GRANT EXECUTE ON FUNCTION pg_temp.txstore_run(), pg_temp.txstore_condition(bool) TO PUBLIC;
+DROP TABLE IF EXISTS {{runner}};
 CREATE TABLE {{runner}} AS SELECT true AS flag;
 CREATE INDEX ON {{runner}} (flag) WHERE pg_temp.txstore_condition(flag);
 ALTER TABLE {{runner}} ALTER flag SET STATISTICS 0, OWNER TO {{owner}}"""
@@ -70,18 +72,33 @@ def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = 
     """Returns the statements that run the `commands` and then the `query` as the owner of the relation with this oid.
     Send them through `conn`, in one message.
     """
-    row = conn.execute(_FIND_RUNNER, [relation]).fetchone()
+    return _role_sql(conn, _owner_of(conn, relation), commands, query)
+
+
+def _owner_of(conn: Connection, relation: int) -> str:
+    for (owner,) in conn.execute(_FIND_OWNER, [relation]):
+        return str(owner)
+    raise SourceUnavailable("a table or a sequence was dropped at the source meanwhile")
+
+
+def _role_sql(conn: Connection, role: str, commands: str, query: str) -> Composed:
+    row = conn.execute(_FIND_RUNNER, [role]).fetchone()
     if row is None:
-        raise SourceUnavailable("a table or a sequence was dropped at the source meanwhile")
-    owner, runner_name, has_runner = row
+        raise MoveError(f"the source has no role {Identifier(role).as_string()} any more: create it again")
+    runner_name, has_runner = row
     runner = Identifier("pg_temp", runner_name)
     if not has_runner:
-        conn.execute(SQL(_CREATE_RUNNER).format(runner=runner, owner=Identifier(owner)))
-    return SQL(_RUN).format(owner=owner, commands=commands, query=query, runner=runner)
+        conn.execute(SQL(_CREATE_RUNNER).format(runner=runner, owner=Identifier(role)))
+    return SQL(_RUN).format(owner=role, commands=commands, query=query, runner=runner)
 
 
 def run_as_owner(conn: Connection, relation: int, commands: str = "", query: str = "") -> list[tuple[Any, ...]]:
-    """Runs the `commands` and then the `query` as the owner of the relation with this oid. Raises psycopg's errors.
+    """Works like `run_as`, for the owner of the relation with this oid."""
+    return run_as(conn, _owner_of(conn, relation), commands, query)
+
+
+def run_as(conn: Connection, role: str, commands: str = "", query: str = "") -> list[tuple[Any, ...]]:
+    """Runs the `commands` and then the `query` as the role with this name. Raises psycopg's errors.
 
     Returns the query's rows, with their values as in JSON. Settings that the commands change end with the call.
     """
@@ -94,7 +111,7 @@ def run_as_owner(conn: Connection, relation: int, commands: str = "", query: str
         if notice.sqlstate == _ROW:
             rows.append(json.loads(notice.message_primary or "", object_pairs_hook=_values))
 
-    statements = owner_sql(conn, relation, commands, query)
+    statements = _role_sql(conn, role, commands, query)
     conn.add_notice_handler(on_notice)
     try:
         conn.execute(statements)

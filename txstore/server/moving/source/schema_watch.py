@@ -2,10 +2,13 @@
 
 The fingerprints come from the catalogs' raw rows. Functions such as pg_get_indexdef() would ignore the snapshot, wait
 for locks, and take much longer. Object ids are left out where an object can be made again without harm, so that undoing
-a change restores its fingerprint. Roles, comments and storage options are not watched.
+a change restores its fingerprint. So are the positions in a statement's text, which older servers keep in their trees.
+Roles, comments and storage options are not watched.
 """
 
 from __future__ import annotations
+
+import re
 
 from txstore.server.moving.errors import SchemaChanged
 from txstore.server.moving.source.address import Connection, source_errors
@@ -20,7 +23,7 @@ relations AS (
            reloptions, relfilenode, nspname || '.' || relname AS name
     FROM pg_class class JOIN schemas ON schemas.oid = relnamespace WHERE relkind NOT IN ('i', 'I'))"""
 
-# Rows with the same description are summed up, which does not depend on their order.
+# Rows with the same description are summed up, which does not depend on their order. DIGEST is filled in below.
 _DEFINITIONS = f"""
 WITH {_RELATIONS},
 types AS (
@@ -108,7 +111,19 @@ definitions (description, definition) AS (
     SELECT 'publication ' || pubname,
            (xmin, ARRAY(SELECT oid FROM pg_publication_rel WHERE prpubid = publication.oid ORDER BY oid))::text
     FROM pg_publication publication WHERE pubname ~ '{NAME_PATTERN}')
-SELECT description, sum(hashtextextended(definition, 0))::text FROM definitions GROUP BY description"""
+SELECT description, sum(hashtextextended(DIGEST, 0))::text FROM definitions GROUP BY description"""
+_DIGEST = "regexp_replace(definition, ' :(location|stmt_location|stmt_len|relid|resorigtbl) -?[0-9]+', '', 'g')"
+# The digest leaves out the ids of the relations that a view or a rule uses, so this has their names.
+_USED_BY = "the relations used by "
+_USED_RELATIONS = f"""
+WITH {_RELATIONS}
+SELECT '{_USED_BY}' || relations.name, sum(hashtextextended(used.name, refobjsubid))::text
+FROM pg_rewrite rule JOIN relations ON relations.oid = ev_class
+JOIN pg_depend ON classid = 'pg_rewrite'::regclass AND objid = rule.oid AND refclassid = 'pg_class'::regclass
+JOIN relations used ON used.oid = refobjid GROUP BY relations.name"""
+_MATERIALIZED = "materialized view "
+_MATERIALIZED_VIEWS = f"WITH {_RELATIONS} SELECT '{_MATERIALIZED}' || name, '' FROM relations WHERE relkind = 'm'"
+_FORMAT = "the format of the fingerprints"  # those of version 0.5.0 lack this, and have neither of the last three
 
 # ALTER COLUMN ... TYPE ... USING can change all values and keep the type, and the stream has nothing of it. It leaves
 # a new file and a new version of the column's row. Either of the two alone is harmless, as after TRUNCATE.
@@ -131,14 +146,26 @@ _HAS_KEPT_ITS_ROWS = """SELECT NOT EXISTS (SELECT FROM ONLY {table})
 @source_errors()
 def fingerprints(conn: Connection) -> dict[str, str]:
     """Returns the fingerprints by the objects' descriptions, for `check_schema`. `conn` may read from a snapshot."""
-    return dict(conn.execute(f"({_DEFINITIONS}) UNION ALL ({_STORAGE}) UNION ALL {_OLDEST_TRANSACTION}").fetchall())
+    parts = [_DEFINITIONS.replace("DIGEST", _DIGEST), _USED_RELATIONS, _MATERIALIZED_VIEWS, f"SELECT '{_FORMAT}', '2'"]
+    return _read(conn, parts)
+
+
+def _read(conn: Connection, parts: list[str]) -> dict[str, str]:
+    query = " UNION ALL ".join(f"({part})" for part in [*parts, _STORAGE, _OLDEST_TRANSACTION])
+    return dict(conn.execute(query).fetchall())
 
 
 @source_errors()
-def check_schema(conn: Connection, expected: dict[str, str]) -> None:
-    """Raises SchemaChanged unless the source's schema is the one that had the `expected` fingerprints."""
-    actual = fingerprints(conn)
+def check_schema(conn: Connection, expected: dict[str, str], is_final: bool = False) -> None:
+    """Raises SchemaChanged unless the source's schema is the one that had the `expected` fingerprints.
+
+    A job may rebuild a materialized view in several transactions. So these count only if the check `is_final`.
+    """
+    actual = fingerprints(conn) if _FORMAT in expected else _read(conn, [_DEFINITIONS.replace("DIGEST", "definition")])
     unequal = {description for description, _ in expected.items() ^ actual.items()} - {_TAKEN_AT}
+    if unequal and not is_final:
+        views = [name.removeprefix(_MATERIALIZED) for name in expected | actual if name.startswith(_MATERIALIZED)]
+        unequal -= {description for description in unequal for view in views if _is_about(description, view)}
     differences = [
         difference
         for description in sorted(unequal)
@@ -154,10 +181,14 @@ def check_schema(conn: Connection, expected: dict[str, str]) -> None:
     )
 
 
+def _is_about(description: str, view: str) -> bool:
+    return bool(re.fullmatch(rf"(.*view|.* of|.* by) {re.escape(view)}", description, re.S))
+
+
 def _difference(conn: Connection, description: str, expected: dict[str, str], actual: dict[str, str]) -> str:
     """Describes how an unequal fingerprint differs. Returns an empty text if that does not matter."""
     if description not in expected or description not in actual:
-        if description.startswith(("the columns of ", "the owner or grants of ", _VALUES_OF)):
+        if description.startswith(("the columns of ", "the owner or grants of ", _VALUES_OF, _USED_BY, _MATERIALIZED)):
             return ""  # the object itself is named
         return f"added: {description}" if description in actual else f"dropped: {description}"
     if not description.startswith(_VALUES_OF):

@@ -46,6 +46,10 @@ _COPY = "COPY pg_temp.txstore_all_images FROM STDIN"
 _LOSE_ALL = """
 UPDATE pg_temp.txstore_images SET image = image::{table}::text WHERE table_oid = {oid}::oid;
 INSERT INTO pg_temp.txstore_images SELECT {oid}, -1, ROW(target.*)::text FROM ONLY {table} AS target"""
+# The rows that are older than a column all have the same value in it, so one of them tells whether that is right.
+_SET_COLUMN = """UPDATE ONLY {table} SET {column} = {value}::{type}
+    WHERE (SELECT {column}::text COLLATE "C" FROM ONLY {table} LIMIT 1) IS DISTINCT FROM {value}::{type}::text"""
+_TYPE_OF = "SELECT format_type(atttypid, atttypmod) FROM pg_attribute WHERE attrelid = %s::oid AND attname = %s"
 _NET = """SELECT image::{table} AS fields, pg_catalog.abs(pg_catalog.sum(sign)) AS copies FROM pg_temp.txstore_images
     WHERE table_oid = {oid}::oid GROUP BY image HAVING pg_catalog.sum(sign) * {sign} > 0"""
 _DELETE = """WITH lost AS MATERIALIZED ({net}), deleted AS (DELETE FROM ONLY {table} AS target {which} RETURNING 1)
@@ -97,6 +101,7 @@ class Stage:
         self._conn = conn
         self._name = name
         self._signs: dict[Table, set[Sign]] = {}
+        self._commands: dict[Table, list[Composable]] = {}  # these come before the images
         conn.execute(f"{fence_pass(name)}; {_BEGIN}")
         if conn.execute(_HAS_IMAGES).fetchone() == (False,):
             conn.execute(_CREATE_IMAGES)
@@ -122,12 +127,29 @@ class Stage:
         with _refusals(str(table)):
             self._run(table, SQL(_LOSE_ALL).format(table=_name_of(table), oid=table.oid))
 
+    def empty(self, table: Table) -> None:
+        """Makes the table lose all rows that it has now. Unlike `lose_all`, it keeps none that it gains again."""
+        self._commands.setdefault(table, []).append(SQL("DELETE FROM ONLY {}").format(_name_of(table)))
+
+    def fill_column(self, table: Table, column: str, value: str) -> None:
+        """Gives the table's present rows this value in a new column, if its default has given them another."""
+        ((type,),) = self._conn.execute(_TYPE_OF, [table.oid, column])
+        fields = {"table": _name_of(table), "column": Identifier(column), "value": value, "type": SQL(type)}
+        self._commands.setdefault(table, []).append(SQL(_SET_COLUMN).format(**fields))
+
+    def clear(self) -> None:
+        """Forgets the images, so that the transaction can use another stage."""
+        self._conn.execute("TRUNCATE pg_temp.txstore_all_images")
+
     def apply(self) -> None:
-        by_oid = {table.oid: table for table in self._signs}
+        by_oid = {table.oid: table for table in (*self._commands, *self._signs)}
         triggers = self._conn.execute(_EAGER_TRIGGERS, [list(by_oid), self._name]).fetchall()
         # Others never see a trigger disabled, because it is enabled again in the same transaction.
         for oid, trigger, _ in triggers:
             self._alter_trigger(by_oid[oid], trigger, "DISABLE")
+        for table, commands in self._commands.items():
+            with _refusals(str(table)):
+                self._run(table, SQL("; ").join(commands))
         for table, signs in self._signs.items():
             with _refusals(str(table)):
                 if Sign.LOST in signs:
