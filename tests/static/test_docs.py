@@ -25,6 +25,10 @@ def headings(document: str) -> set[str]:
     return set(re.findall(r"^##+ (.+)$", (DOCS / document).read_text(), re.MULTILINE))
 
 
+def anchors(document: str) -> set[str]:
+    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in headings(document)}
+
+
 def store_error_classes() -> list[type[StoreError]]:
     return [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, StoreError)]
 
@@ -99,8 +103,7 @@ def test_each_python_file_that_a_page_names_exists() -> None:
 def test_each_link_of_the_readme_and_the_changelog_leads_to_its_heading() -> None:
     for page in ROOT.glob("*.md"):
         for document, anchor in re.findall(r"\]\(docs/([^#)]+\.md)#([^)]+)\)", page.read_text()):
-            anchors = [re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in headings(document)]
-            assert anchor in anchors, f"{page.name}: {document}"
+            assert anchor in anchors(document), f"{page.name}: {document}"
 
 
 def test_the_site_has_every_page_in_its_navigation() -> None:
@@ -121,10 +124,10 @@ def test_each_target_of_make_is_documented() -> None:
     assert targets - set(re.findall(r"\bmake ([a-z-]+)", pages)) == set()
 
 
-def test_each_method_on_the_way_of_a_statement_exists() -> None:
-    page = (DOCS / "architecture" / "8-sql.md").read_text()
+def test_each_method_that_the_architecture_names_exists() -> None:
+    chapters = "".join(page.read_text() for page in sorted((DOCS / "architecture").glob("*.md")))
     code = "\n".join([path.read_text() for path in source_files() if path.suffix == ".py"])
-    named = re.findall(r"`([A-Z]\w+)\.(\w+)`", page.partition("## The catalog")[0])
+    named = re.findall(r"`([A-Z]\w+)\.(\w+)`", chapters)
     assert named
     for owner, method in named:
         bodies = re.findall(rf"\nclass {owner}\b.*?(?=\n\w)", code, re.S)
@@ -134,6 +137,12 @@ def test_each_method_on_the_way_of_a_statement_exists() -> None:
 def test_each_page_that_the_code_names_exists() -> None:
     named = {name for path in source_files() for name in re.findall(r"\bdocs/([\w/-]+\.md)", path.read_text())}
     assert [name for name in sorted(named) if not (DOCS / name).exists()] == []
+
+
+def test_each_section_that_the_code_names_exists() -> None:
+    pattern = re.compile(r"\bdocs/([\w/-]+\.md)#([\w-]+)")
+    named = {section for path in source_files() for section in pattern.findall(path.read_text())}
+    assert [f"{page}#{anchor}" for page, anchor in sorted(named) if anchor not in anchors(page)] == []
 
 
 def test_the_documented_limits_match_the_code() -> None:
