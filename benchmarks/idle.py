@@ -1,4 +1,7 @@
-"""`python -m benchmarks.idle [SHARDS …]` measures what three idle nodes cost, with their workers (decision 027)."""
+"""`python -m benchmarks.idle [SHARDS …]` measures what three idle nodes cost, with their workers.
+
+See docs/architecture/replication.md#quiescence.
+"""
 
 from __future__ import annotations
 

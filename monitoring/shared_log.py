@@ -2,7 +2,8 @@
 
 A host writes these rows (`LoggedRow` in models.py) into its own SQLite file, which needs no store. `sync` then reads
 the *entries* that the log has gained, merges them into the local rows, and appends an entry for each row that still
-differs from the log. An entry has a whole row, so only the newest one of each row counts. Decision 035 says why.
+differs from the log. An entry has a whole row, so only the newest one of each row counts.
+docs/architecture/servers.md#monitoring has the reasons.
 
 A transaction of the store may also leave *pending* entries (txstore/protocol/audit.py), which `sync` moves to the end.
 

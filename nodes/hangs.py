@@ -1,4 +1,4 @@
-"""Tells a process that hangs from one that is only slow (decision 033). It needs Linux.
+"""Tells a process that hangs from one that is only slow (docs/architecture/cluster.md#hangs). It needs Linux.
 
 A process *hangs* if it shows no progress although nothing holds it up: it is stopped by a signal, it computes without
 end, or it waits for something that does not come. `up` watches its programs, which show their progress with

@@ -403,7 +403,9 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
     request_id: int
     state: TxnState
     reason: str = ""
-    has_two_phases: bool = False  # its commit has begun at a coordinator group, and not at one shard (decision 031)
+    # Its commit has begun at a coordinator group, and not at one shard
+    # (docs/architecture/transactions.md#two-phase-commit).
+    has_two_phases: bool = False
 
 
 class SplitRequest(msgspec.Struct, array_like=True, tag=240):

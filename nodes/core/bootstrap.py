@@ -1,4 +1,4 @@
-"""The initial nodes of a cluster run this protocol once, to agree on its identity (docs/architecture/1-shape.md).
+"""The initial nodes of a cluster run this protocol once, to agree on its identity.
 
     initial node                          n1 (the lowest number)
       │ Announce(incarnation) ─────────────>    collects the incarnations of all initial nodes
@@ -14,6 +14,7 @@ later also announces itself, and is answered once an operator has added it.
 
 *Invariants*: no election starts before the cluster identity is durable on all initial nodes. A node whose incarnation
 differs from the recorded one has lost or swapped its disk. It is an unknown member and does not vote.
+See docs/architecture/cluster.md#bootstrap.
 """
 
 from __future__ import annotations

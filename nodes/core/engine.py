@@ -1,4 +1,4 @@
-"""Defines the interface between a replica and its local SQL database (docs/architecture/4-engine.md).
+"""Defines the interface between a replica and its local SQL database (docs/architecture/storage.md).
 
 An engine holds the whole state of a shard: rows and their history, prepared transactions, outcomes and the applied
 slot. Each local transaction does only one of three kinds of work:

@@ -12,7 +12,7 @@ which counts as a waiter until it comes back. Priorities are compared bytewise, 
 
 *Invariant*: no two transactions hold conflicting modes on a node.
 *Left out*: aborting a younger holder (a *wound*, txn/participant/execution.py), and finding cycles (txn/deadlocks.py).
-See docs/architecture/5-shard-transactions.md.
+See docs/architecture/transactions.md#locks.
 """
 
 from __future__ import annotations

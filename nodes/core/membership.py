@@ -7,7 +7,7 @@ every node. Each group's current leader derives its `next_step` from it, so a ch
 *Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A former member may
 return to a group, because its node remembers how it has voted (`ReplicatedLog.tombstone`). Node numbers are never
 reused.
-*Left out*: joint consensus, which changes many voters at once. See docs/architecture/10-members.md.
+*Left out*: joint consensus, which changes many voters at once. See docs/architecture/cluster.md#members.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class Members(msgspec.Struct, array_like=True, frozen=True):
     former: tuple[int, ...] = ()
     membership: ClusterMembership = ClusterMembership()
     membership_slot: int = 0
-    split: Split | None = None  # a retired shard has it (docs/architecture/21-splits.md)
+    split: Split | None = None  # a retired shard has it (docs/architecture/cluster.md#splits)
 
     @property
     def all(self) -> tuple[int, ...]:

@@ -8,7 +8,7 @@ only the callers that waited when that message was first sent, because its value
 
 *Invariants*: no value is issued twice. If one was answered before another was requested, it is the smaller one.
 *Left out*: the quorum round that proves the leadership (the log's read index), and leases.
-See docs/architecture/6-two-phase-commit.md.
+See docs/architecture/transactions.md#timestamps.
 """
 
 from __future__ import annotations

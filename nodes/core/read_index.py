@@ -14,7 +14,7 @@ only these voters. If a tick finds a round unanswered, the leader repeats it to 
 
 *Invariants*: only a round that began after a token was requested confirms it, and a read also needs its index
 delivered. Rounds are numbered within an epoch, and answers carry the epoch. Each token is reported once.
-*Left out*: leases. See docs/architecture/3-replicated-logs.md.
+*Left out*: leases. See docs/architecture/replication.md.
 """
 
 from __future__ import annotations

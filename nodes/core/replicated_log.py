@@ -9,7 +9,7 @@ An *epoch* is Raft's term or Paxos' ballot. A *slot* is an entry's place in the 
 fixed there for ever. It is *delivered* when `drain` hands it out to be applied to the replica's *store*, its local
 database. *Records* are what the log asks to have written to the node's journal.
 
-Both protocols guarantee the following (docs/architecture/3-replicated-logs.md):
+Both protocols guarantee the following (docs/architecture/replication.md):
 
 - Every replica gets the same `entries` in slot order, from slot 1 and without gaps. An entry is delivered only when it
   is chosen *and* durable in this replica's own journal.
@@ -270,12 +270,13 @@ class ReplicatedLog(ABC):
 
     @abstractmethod
     def tombstone(self, chosen: LogPosition) -> list[Any] | None:
-        """Returns the few records that a node must keep after its replica was removed (decision 026).
+        """Returns the few records that a node must keep after its replica was removed.
 
         They are those of a replica that has just installed a store at `chosen`. If the node returns to the group, a
         replica that is built from them is like one that has lost its store, so it cannot vote twice in one epoch.
 
         Returns None if the log has later entries that may count, as after the node has been added again.
+        See docs/architecture/cluster.md#members.
         """
 
     @property

@@ -15,7 +15,7 @@ are ignored.
 
 *Invariants*: chunks are written in order, and chunks of different transfers are never mixed.
 *Left out*: files, threads and finding lagging replicas (nodes/replicas/snapshot_transfer.py). See
-docs/architecture/3-replicated-logs.md.
+docs/architecture/replication.md#compaction.
 """
 
 from __future__ import annotations

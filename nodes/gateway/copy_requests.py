@@ -1,4 +1,4 @@
-"""Runs the COPY statements with which a client loads and unloads tables (decision 032).
+"""Runs the COPY statements with which a client loads and unloads tables (docs/architecture/servers.md#client).
 
 They are marked `Statement.is_copy`, and come in ordinary requests, which cannot stream. So all data of a COPY FROM
 STDIN is its only parameter, and the data of a COPY TO STDOUT is the only value of its result, or of a page of that.

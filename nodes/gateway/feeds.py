@@ -1,11 +1,11 @@
-"""Answers a request for the next page of a table's changes (docs/architecture/17-change-feeds.md).
+"""Answers a request for the next page of a table's changes (docs/architecture/features.md#change-feeds).
 
     find the position ── wait until a shard has a change ── read all shards at one snapshot ── merge
 
 A *position* says how far the client has read. A page merges one or more *streams*, each of which is one read of all
 shards. There are several if the table was replaced by a copy or a TRUNCATE, or if its deletes are read separately.
 
-It also passes on the requests of backups, each of which reads one shard (docs/architecture/18-backups.md).
+It also passes on the requests of backups, each of which reads one shard (docs/architecture/features.md#backups).
 
 *Invariant*: the gateway keeps nothing between two pages, so any node can continue a feed.
 """

@@ -2,7 +2,7 @@
 
 Every node has one. The node passes it requests (`submit`), messages (`receive`) and the time (`tick`). one_shot.py runs
 a *one-shot* request, which is a whole transaction in one message. interactive.py holds the transactions that a client
-keeps open over several calls (docs/architecture/7-node.md).
+keeps open over several calls (docs/architecture/overview.md#the-life-of-a-write).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Tells the groups what this gateway's long work still needs, so that they do not delete it (decision 015).
+"""Tells the groups what this gateway's long work still needs, so that they do not delete it.
 
 Three things would otherwise expire: the old row versions of a snapshot, the records of outcomes that an old transaction
 id relies on, and the staged entries of a schema change.
@@ -7,6 +7,7 @@ Work is *long* once it has run for the time between two heartbeats. This module 
 pay nothing. Followers get the heartbeats too, because they may lead next.
 
 *Invariant*: a heartbeat only delays a deletion. If heartbeats are lost, the work fails, and no answer is wrong.
+See docs/architecture/storage.md#garbage-collection.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Holds this gateway's open interactive transactions (docs/architecture/5-shard-transactions.md).
+"""Holds this gateway's open interactive transactions (docs/architecture/transactions.md#interactive-transactions).
 
 A transaction is *interactive* if its client keeps it open over several *calls*: statements, savepoints, and at last a
 commit or a rollback. `InteractiveTxns` finds the transaction for each call, and `InteractiveTxn` runs the call.
@@ -460,7 +460,7 @@ class InteractiveTxn:
 
     def _commit(self, deadline: int) -> None:
         """Starts the attempt that commits: in one phase if the transaction has stayed on its anchor shard, and
-        otherwise through its commit group (decision 031).
+        otherwise through its commit group (docs/architecture/transactions.md#two-phase-commit).
         """
         attempts = self._registry.attempts
         shards = last_steps(self.session)

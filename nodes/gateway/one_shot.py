@@ -1,4 +1,4 @@
-"""Runs a one-shot request from its arrival to its reply (docs/architecture/7-node.md). Start reading at `run`.
+"""Runs a one-shot request from its arrival to its reply. Start reading at `run`.
 
 A *one-shot* request brings all statements of its transaction at once. If it only reads, it needs one snapshot and no
 locks. Otherwise it makes *attempts*, each of which tries to commit under an id of its own. An attempt sends the
@@ -14,6 +14,8 @@ statements to the shards in one round if it can, or else runs them in *steps*, a
   client. So a client that reads its connection to a clean end without seeing an id knows that no attempt began.
 - Before a request with an idempotency key reports "did not happen", it asks the key's commit group, because an earlier
   copy of the request may have committed. It asks after its own failure, so it sees every commit before that.
+
+See docs/architecture/overview.md#the-life-of-a-write.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Drops the temporary schemas of SQL sessions (decision 023), and the hidden databases of restores
+"""Drops the temporary schemas of SQL sessions (docs/architecture/sql.md#effects), and the hidden databases of restores
 (txstore/protocol/restoring.py), if these have ended without doing that.
 
-While a session or a restore lives, it holds a named lock (docs/architecture/16-locks.md), which expires if it dies.
+While a session or a restore lives, it holds a named lock (docs/architecture/features.md#named-locks), which expires if
+it dies.
 
 *Invariant*: it has that lock before its schema or database exists, and never takes it a second time. So what belongs to
 a free lock has no user, and will not get one.

@@ -2,7 +2,7 @@
 
 The *handshake* is mutual TLS, after which the accepting end sends an `Introduction` with its number and its cluster. A
 dialling node answers with its own, and a client sends none. The connection is then *established*. Each message is a
-*frame*: its length in four bytes, and its body (docs/architecture/2-wire-and-journal.md).
+*frame*: its length in four bytes, and its body (docs/architecture/replication.md#wire).
 
 Its `ConnectionOwner` decides who may connect and receives the messages. Bad input from the other end never crashes the
 node: the connection is closed, with one line in the log.

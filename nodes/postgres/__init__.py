@@ -1,5 +1,5 @@
 """Each node runs an embedded PostgreSQL without data of its own. It holds a copy of the schema, analyses statements,
-and evaluates those that the shards cannot (docs/architecture/8-sql.md).
+and evaluates those that the shards cannot (docs/architecture/sql.md).
 
 The code in these folders runs in worker processes, except for `server/`. A *task* is a struct that the node sends to a
 worker, which calls its `run`. An *entry* is an object of the store's catalog, such as a table, an index or a view.

@@ -1,4 +1,4 @@
-"""Lets a recovery on one host use the files of a stopped node on another (decision 034).
+"""Lets a recovery on one host use the files of a stopped node on another (docs/architecture/cluster.md#lost-majority).
 
 The stopped node *offers* its files at its own port, as HTTP within the mutual TLS of nodes. So it needs no other rule
 in a firewall, and the recovery finds it at the address that it knows.

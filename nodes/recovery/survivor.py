@@ -1,9 +1,10 @@
-"""Opens the replicas of a *survivor*: a stopped node of a cluster that has lost its majority (decision 017).
+"""Opens the replicas of a *survivor*: a stopped node of a cluster that has lost its majority.
 
 A survivor's recovery point has a timestamp for each of its replicas, up to which that has every commit, and a slot of
 its log (nodes/replicas/recovery_points.py). This module opens no file, so the simulator runs it too.
 
 *Invariant*: no entry is applied unless it is known to be chosen.
+See docs/architecture/cluster.md#lost-majority.
 """
 
 from __future__ import annotations

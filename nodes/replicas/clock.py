@@ -1,10 +1,11 @@
-"""Provides the time that this node reports to its groups, and so to the oracle (docs/architecture/11-clocks.md).
+"""Provides the time that this node reports to its groups, and so to the oracle.
 
 If the wall clock is set back, this clock runs at half speed until the two agree again. So oracle time never stands
 still, and "five seconds ago" remains a recent moment. If the wall clock is set forward, this clock follows at once.
 Retention periods do not use it (nodes/core/txn/retention.py).
 
 *Invariant*: this clock never goes back. It is read once per tick, and reports jumps of JUMP_MS or more.
+See docs/architecture/transactions.md#clocks.
 """
 
 from __future__ import annotations

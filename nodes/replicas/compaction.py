@@ -12,7 +12,7 @@ A *boundary* records how far each log reached when a segment began. A log *pins*
 up to that slot. Boundaries are journalled, so they survive a restart.
 
 *Invariants*: an entry leaves the log and the journal only after the store has confirmed its slot as durable. A segment
-is released only after the records that replace it are durable. See docs/architecture/2-wire-and-journal.md.
+is released only after the records that replace it are durable. See docs/architecture/replication.md#compaction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The replicas of a shard compare their rows in the background, one part at a time (docs/architecture/4-engine.md).
+"""The replicas of a shard compare their rows in the background, one part at a time.
 
     leader                                       every voter, the leader too
       │ a timestamp, closed as of a slot
@@ -17,6 +17,7 @@ up to that slot has every commit at or below it. So all replicas that have appli
 A voter answers only if its file has the slot and its disk has room, so that a sound store can replace the damaged one.
 Without a majority, the leader only logs the disagreement.
 *Left out*: the stores of coordinator groups, and a shard's records of transactions.
+See docs/architecture/storage.md#damaged-files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Answers late messages to a shard that has split and was then deleted (docs/architecture/21-splits.md).
+"""Answers late messages to a shard that has split and was then deleted (docs/architecture/cluster.md#splits).
 
 No replica of such a shard is left, so the router sends its messages to the sender's own node, which answers them here.
 The timestamp of the split is all that it needs. A transaction whose id is older may have committed there, and its

@@ -1,4 +1,4 @@
-"""Decides what a node does about full disks, its own and those of its peers (docs/architecture/7-node.md#a-full-disk).
+"""Decides what a node does about full disks, its own and those of its peers.
 
 A disk is *low* if it has no room for new rows, and *blocked* if it cannot be written at all. A node with either hands
 over its leaderships, and tells its peers. A group takes no new rows unless a majority of its voters has room, and no
@@ -6,6 +6,7 @@ transactions if its leader is blocked or it has no majority without the blocked 
 
 *Invariant*: what a node hears of its peers only causes refusals, so safety does not depend on it.
 *Left out*: detecting the problem, which nodes/storage/reserve.py, the journal and the stores do.
+See docs/architecture/replication.md#full-and-slow-disks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The driver carries out the effects of a node's state machines, always in this order:
 
-    make durable → send → apply → answer                                    (docs/architecture/7-node.md)
+    make durable → send → apply → answer                                    (docs/architecture/replication.md#driver)
 
 Events only collect effects. A *turn*, which is one callback of the event loop, then carries them out together. It makes
 at most one journal submission for all groups, and sends the messages for each peer as one batch. It may leave both to

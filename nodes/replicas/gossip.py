@@ -1,4 +1,4 @@
-"""Passes the leaders' announcements on to the nodes that have missed them (decision 027).
+"""Passes the leaders' announcements on to the nodes that have missed them.
 
 An announcement names a group's members and its leader (placement.py). Except in `s0`, a leader announces a change only
 once, and a node that is down misses it. So each node also sends a digest of its announcements to one peer after
@@ -6,6 +6,7 @@ another. A peer whose digest differs answers with all of its own (anti-entropy).
 messages a second for this, however many groups and nodes there are.
 
 *Invariant*: an announcement is passed on unchanged, so its receiver can treat it like a late message of the leader.
+See docs/architecture/replication.md#quiescence.
 """
 
 from __future__ import annotations

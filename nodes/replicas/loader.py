@@ -1,4 +1,4 @@
-"""Starts a node's replicas from their journal records and their stores (docs/architecture/4-engine.md).
+"""Starts a node's replicas from their journal records and their stores (docs/architecture/storage.md#damaged-files).
 
 A replica with a damaged store stops, rewrites its log to the journal, and restarts with an empty store. The log is
 sound, because the journal has its own checksums. If the log still begins with the group's first entry, it is applied

@@ -1,4 +1,4 @@
-"""Carries out the balancer's moves in the groups that this node leads (docs/architecture/22-balancer.md).
+"""Carries out the balancer's moves in the groups that this node leads (docs/architecture/cluster.md#balancer).
 
 A *move* asks for a group's split, or names the voters that it should have. The running moves are part of the cluster's
 *membership*, which `s0` logs. A leader compares its group's members with that goal, and takes the one step that follows

@@ -1,12 +1,12 @@
-"""Tracks the members of all groups, and starts and removes this node's replicas (docs/architecture/10-members.md).
+"""Tracks the members of all groups, and starts and removes this node's replicas (docs/architecture/cluster.md#members).
 
 Each leader announces its group's members to all nodes, when it is new or a change is settled. A new member then
 starts a replica, a former member deletes its own, and every node updates its routing. mover.py changes the members.
 
 *Invariants*: the node joins a group, or deletes its store, only after the journal has recorded that. A replica that
 joins starts with an empty store. A deleted replica leaves a *tombstone*: a few records with its term and vote, or its
-promise. If the node returns to the group, it starts from these, and so cannot vote twice in one epoch (decision 026).
-An older membership entry never overrides a newer one.
+promise. If the node returns to the group, it starts from these, and so cannot vote twice in one epoch
+(docs/architecture/cluster.md#members). An older membership entry never overrides a newer one.
 """
 
 from __future__ import annotations

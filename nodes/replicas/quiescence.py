@@ -1,4 +1,4 @@
-"""Stops ticking the replicas of idle shards, and replaces their heartbeats by one for each node (decision 027).
+"""Stops ticking the replicas of idle shards, and replaces their heartbeats by one for each node.
 
 A `NodeHeartbeat` has two bits for each shard: "I lead you" and "I follow you". A replica makes this *claim* while all
 its entries are chosen and none is recent. To the election timers, a claim counts as a heartbeat or its reply. A replica
@@ -13,6 +13,7 @@ claims, so the next one makes up for a lost, late or duplicated one.
 
 *Invariant*: a claim only moves timers. It chooses no entry and confirms no read, so safety does not depend on it.
 *Left out*: `s0` and the coordinator groups, whose number does not grow with the data.
+See docs/architecture/replication.md#quiescence.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides when a leader returns its group to the preferred leader (docs/architecture/3-replicated-logs.md).
+"""Decides when a leader returns its group to the preferred leader (docs/architecture/replication.md#elections).
 
 A replica that was elected while the preferred leader was away hands back once that node has been reachable and
 almost caught up for a while. After a deliberate handover, by an operator or a node that is low on disk space, the

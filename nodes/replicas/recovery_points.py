@@ -1,4 +1,4 @@
-"""Records in the journal up to which timestamp each replica of this node has every commit (decisions 017 and 034).
+"""Records in the journal up to which timestamp each replica of this node has every commit.
 
 After a lost majority, nodes/recovery/ rebuilds the cluster from these *recovery points*. A shard *closes* a timestamp
 at a slot by promising that its log up to that slot has every commit at or below the timestamp.
@@ -17,6 +17,7 @@ While a group closes nothing, the other shards may go on. They would have to be 
 
 *Invariant*: the entries up to a recorded slot are chosen and durable here. They contain every commit of that group at
 or below the recorded timestamp.
+See docs/architecture/cluster.md#lost-majority.
 """
 
 from __future__ import annotations

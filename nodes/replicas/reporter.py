@@ -1,4 +1,4 @@
-"""Reports this node's disk, stores and leaderships to the balancer (docs/architecture/22-balancer.md)."""
+"""Reports this node's disk, stores and leaderships to the balancer (docs/architecture/cluster.md#balancer)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Splits a shard, and builds the stores of its children on this node (docs/architecture/21-splits.md).
+"""Splits a shard, and builds the stores of its children on this node (docs/architecture/cluster.md#splits).
 
     the leader:      copy ── catch up ── drain ── draw a timestamp ── log the split ── catch up ── install
     any other voter:                                                  apply the split ── copy ──── install

@@ -1,4 +1,4 @@
-"""Wires together a node's journal, transport, bootstrap, driver, clients and clock (docs/architecture/7-node.md).
+"""Wires together a node's journal, transport, bootstrap, driver, clients and clock (docs/architecture/overview.md).
 
 A node recovers from its journal the cluster's identity, every group's records, and two facts about itself. Its
 *incarnation* is a random id from its first start, by which others notice if it has lost its data. Its *boot number*

@@ -1,4 +1,4 @@
-"""The SQL layer: the catalog, plans, types and keys. It does no I/O (docs/architecture/8-sql.md).
+"""The SQL layer: the catalog, plans, types and keys. It does no I/O (docs/architecture/sql.md).
 
 Terms that all its modules use:
 

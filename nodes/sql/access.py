@@ -1,4 +1,4 @@
-"""Decides what users may change in a database that `txstore move` has restricted (docs/architecture/24-moving.md).
+"""Decides what users may change in a database that `txstore move` has restricted (docs/architecture/features.md#moves).
 
 | `DatabaseAccess` | rows and sequences | schema                                                  |
 |------------------|--------------------|---------------------------------------------------------|

@@ -1,4 +1,4 @@
-"""Makes and finds the catalog's entries for databases (decision 019 in docs/decisions/).
+"""Makes and finds the catalog's entries for databases (docs/architecture/sql.md#catalog).
 
 A database is a namespace: a prefix of the names of its objects (txstore/protocol/namespaces.py). The built-in databases
 have no entry until they are altered, so the functions here supply one. Each `lookup` finds an entry by its full name.

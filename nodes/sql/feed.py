@@ -1,4 +1,4 @@
-"""Builds the fragments that read a table's changes, and merges them into a page (docs/architecture/17-change-feeds.md).
+"""Builds the fragments that read a table's changes, and merges them into a page.
 
 A feed consists of *streams*, each of which reads one part of the changes of one entry of the catalog. Most feeds have
 one stream. A table with a hidden key (`TableDef.has_hidden_key`) has one for its deletes, and one for its inserts and
@@ -7,6 +7,7 @@ then by stream, and then by key. So a position does not depend on the shards, an
 
 *Invariant*: consecutive pages have each change once. A page ends in the middle of a transaction only if all its changes
 belong to that transaction.
+See docs/architecture/features.md#change-feeds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Encodes keys as bytes for locks, the shard hash and comparison (docs/architecture/5-shard-transactions.md).
+"""Encodes keys as bytes for locks, the shard hash and comparison (docs/architecture/transactions.md#locks).
 
 *Invariants*:
 - For a given list of types, `encode` is injective and preserves order. Integers sort by value, text and bytes bytewise,

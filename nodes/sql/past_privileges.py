@@ -1,4 +1,4 @@
-"""Gives the catalog of an old snapshot the privileges that hold for reading it (decision 020 in docs/decisions/).
+"""Gives the catalog of an old snapshot the privileges that hold for reading it (docs/architecture/sql.md#privileges).
 
 *Invariant*: a role may read something at a past time only if it could read it then, and can read it today. So a grant
 does not open the past, and a REVOKE closes it.

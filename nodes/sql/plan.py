@@ -6,7 +6,7 @@ spare the shards a scan. A `BoundStatement` is a plan together with the values o
 `BoundPlan` is something else: the part of a gathered plan by which the gateway can do without PostgreSQL.
 
 A plan refers to values by their position in its *pool*: the parameters, the CLOCKS, and its constants. The *lock tree*
-has a table at its root, and below that the prefixes of its primary key (docs/architecture/5-shard-transactions.md).
+has a table at its root, and below that the prefixes of its primary key (docs/architecture/transactions.md#locks).
 """
 
 from __future__ import annotations

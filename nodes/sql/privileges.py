@@ -1,4 +1,4 @@
-"""Looks up roles, and says which privileges hold for an entry of the catalog (decision 020 in docs/decisions/).
+"""Looks up roles, and says which privileges hold for an entry of the catalog (docs/architecture/sql.md#privileges).
 
 PostgreSQL checks the privileges of statements. This module serves where it cannot: for connections, feeds, schema
 changes and reads of the past (past_privileges.py). Roles are ids. An *ACL* is a tuple of grants, or None for

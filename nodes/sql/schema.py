@@ -575,7 +575,7 @@ INTENTION_MODES = (LockMode.IS, LockMode.IX)
 
 
 class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/5-shard-transactions.md).
+    """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/transactions.md#locks).
 
     `table` is an entry's id or its `definition_id`. `key` is an encoded key or key prefix (`keys.encode`), or b"" for
     the whole table on that shard.
@@ -725,10 +725,11 @@ WIDE_BYTES = 4 << 10  # moving a larger version to the history takes noticeable 
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
-    """A row image describes one changed row and names the version that it replaces (docs/architecture/4-engine.md).
+    """A row image describes one changed row and names the version that it replaces.
 
     `old_key` and `old_ts` identify that version. For an insert, `old_key` is None and the new key must be free. `row`
     has all column values in order, or is None for a delete. If the key changes, `row` has the new key.
+    See docs/architecture/storage.md#row-images.
     """
 
     table: int

@@ -1,4 +1,4 @@
-"""Maps hash slots to user shards (docs/architecture/21-splits.md).
+"""Maps hash slots to user shards (docs/architecture/cluster.md#splits).
 
 A cluster begins with shards that divide the slots evenly. A split retires a shard, and gives its slots to two new ones.
 Shards are numbered like the nodes of a binary heap, so nobody has to give out numbers. With six initial shards:

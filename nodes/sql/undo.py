@@ -1,4 +1,4 @@
-"""Reads the rows on which an undo depends, and counts them (docs/architecture/23-undo.md).
+"""Reads the rows on which an undo depends, and counts them (docs/architecture/features.md#undo).
 
 These tasks need no PostgreSQL. nodes/postgres/execution/undoing.py has those that do.
 """

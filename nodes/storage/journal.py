@@ -1,4 +1,4 @@
-"""The journal makes the records of all groups on a node durable (docs/architecture/2-wire-and-journal.md).
+"""The journal makes the records of all groups on a node durable (docs/architecture/replication.md#journal).
 
 The caller appends records to a batch and submits it. A writer thread writes and syncs it while the next batch fills
 (group commit). Each submitted batch gets a *ticket*, a rising number by which the caller learns that it is durable. The

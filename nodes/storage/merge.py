@@ -1,8 +1,9 @@
-"""Merges the rows of several shards into the result that a single database would give (docs/architecture/8-sql.md).
+"""Merges the rows of several shards into the result that a single database would give.
 
 Each shard has run its *fragment* of the statement. What remains, such as sorting all rows or adding up the shards'
 counts, runs in an in-memory SQLite database (`MergePlan.sql`). If only one shard has answered, or nothing remains, the
 rows are only concatenated.
+See docs/architecture/sql.md#pushdown.
 """
 
 from __future__ import annotations

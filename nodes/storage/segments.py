@@ -13,7 +13,7 @@ A write is *torn* if a crash has interrupted it. It was never reported as durabl
 *Invariants*: a batch is written only when all earlier ones are synced, and a segment only when the previous one is
 complete. So only the very last batch can be torn. Invalid bytes in the last segment with no valid batch after them are
 that torn batch, and are truncated. Any other deviation raises `Corrupt`.
-*Left out*: files, threads and syncs (journal.py). See docs/architecture/2-wire-and-journal.md.
+*Left out*: files, threads and syncs (journal.py). See docs/architecture/replication.md#journal.
 """
 
 from __future__ import annotations

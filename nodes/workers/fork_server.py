@@ -4,7 +4,7 @@ A fork shares the node's imported modules, so a worker starts in 3 ms and needs 
 of CPU time and 40 MB.) So the node can kill a worker in the middle of any statement, and get a new one at once.
 
 The node sends a socket, and the fork server forks a child that serves it. When the node's connection closes, the fork
-server kills its own process group, so no worker outlives the node. See decision 011.
+server kills its own process group, so no worker outlives the node. See docs/architecture/sql.md#worker-processes.
 
 It also forks the *supervisor*, the process that keeps the embedded PostgreSQL running, and replaces it if it is killed.
 """

@@ -1,4 +1,4 @@
-"""Schedules a node's tasks on its worker processes by fair queueing (decision 011).
+"""Schedules a node's tasks on its worker processes by fair queueing (docs/architecture/sql.md#worker-processes).
 
 The node calls `WorkerPool.submit`. Tasks wait in the queue of their *flow*. Each user has two flows: one for scans of a
 shard, and one for all other tasks, so that the user's own scans do not hold up planning and joins. The flow with the

@@ -1,4 +1,7 @@
-"""The deterministic simulator (docs/architecture/9-tests.md). It wraps methods, so it needs the uncompiled nodes."""
+"""The deterministic simulator. It wraps methods, so it needs the uncompiled nodes.
+
+See docs/architecture/testing.md#simulator.
+"""
 
 from nodes import compiled
 

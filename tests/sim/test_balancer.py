@@ -1,4 +1,4 @@
-"""The balancer moves and splits the groups of a simulated cluster (docs/architecture/22-balancer.md)."""
+"""The balancer moves and splits the groups of a simulated cluster (docs/architecture/cluster.md#balancer)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No outdated plan misses a new name, and a database comes and goes as a whole (decision 019)."""
+"""No outdated plan misses a new name, and a database comes and goes as a whole (docs/architecture/sql.md#catalog)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Deferred checks travel with the prepare (decision 016). A long transaction keeps only those that are still due.
+"""Deferred checks travel with the prepare. A long transaction keeps only those that are still due.
 
 tests/nodes/sql/scripts/conflicts.sql compares the outcomes of such checks with PostgreSQL's.
+See docs/architecture/transactions.md#interactive-transactions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Nodes whose disks are low or blocked refuse what needs room, and nothing else (docs/architecture/7-node.md)."""
+"""Nodes whose disks are low or blocked refuse what needs room, and nothing else.
+
+See docs/architecture/replication.md#full-and-slow-disks.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rebuilds a cluster from n1 before, during and after splits (decision 017)."""
+"""Rebuilds a cluster from n1 before, during and after splits (docs/architecture/cluster.md#lost-majority)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A session's transaction that stays on its anchor commits in one phase, and its id keeps its meaning (decision 031).
+"""A session's transaction that stays on its anchor commits in one phase, and its id keeps its meaning.
 
 The random workload, with savepoints, splits and faults, is in workloads/sessions.py.
+See docs/architecture/transactions.md#two-phase-commit.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Nodes leave groups and return to them, with their real journals and stores (decision 026)."""
+"""Nodes leave groups and return to them, with their real journals and stores (docs/architecture/cluster.md#members)."""
 
 from __future__ import annotations
 

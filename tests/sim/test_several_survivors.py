@@ -1,6 +1,7 @@
-"""Rebuilds a cluster of five nodes from several survivors, none of which has every group (decision 034).
+"""Rebuilds a cluster of five nodes from several survivors, none of which has every group.
 
 c1: 1 2 3    c2: 2 3 4    c3: 3 4 5    s1: 2 3 4    s2: 3 4 5    s3: 4 5 1    s4: 5 1 2
+See docs/architecture/cluster.md#lost-majority.
 """
 
 from __future__ import annotations

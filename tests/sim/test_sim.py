@@ -93,8 +93,11 @@ def test_any_seed_gives_a_sound_history(seed: int, kind: str, count: int) -> Non
 
 @pytest.mark.long
 def test_a_seed_gives_an_identical_history_whatever_the_hash_seed_and_the_earlier_runs() -> None:
-    """Checks invariant 9 (docs/architecture/14-invariants.md) in processes that hash strings differently, and that
-    leave other things in the embedded PostgreSQL."""
+    """Checks invariant 9 in processes that hash strings differently, and that
+    leave other things in the embedded PostgreSQL.
+
+    See docs/architecture/overview.md#invariants.
+    """
     traces = set()
     for hash_seed, order in (("1", RUNS), ("2", RUNS[::-1])):
         program = f"from tests.sim.simulation import simulate; print(sorted(simulate(*run).trace for run in {order}))"

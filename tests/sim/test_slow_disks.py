@@ -1,4 +1,4 @@
-"""A leader gives way if its disk alone is slow (docs/architecture/7-node.md)."""
+"""A leader gives way if its disk alone is slow (docs/architecture/replication.md#full-and-slow-disks)."""
 
 from __future__ import annotations
 

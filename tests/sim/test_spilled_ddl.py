@@ -1,6 +1,7 @@
-"""A shard hides, commits and undoes the schema changes that a transaction has spilled (decision 018).
+"""A shard hides, commits and undoes the schema changes that a transaction has spilled.
 
 These scripts need no cluster. They are here because mutants.toml names them.
+See docs/architecture/sql.md#schema-changes.
 """
 
 from __future__ import annotations

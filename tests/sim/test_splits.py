@@ -1,4 +1,7 @@
-"""Shards split while the cluster serves (docs/architecture/21-splits.md). Random runs split them under faults, too."""
+"""Shards split while the cluster serves. Random runs split them under faults, too.
+
+See docs/architecture/cluster.md#splits.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Decisions spread over the coordinator groups, and a request costs no more in a large cluster (decision 028)."""
+"""Decisions spread over the coordinator groups, and a request costs no more in a large cluster.
+
+See docs/architecture/transactions.md#two-phase-commit.
+"""
 
 from __future__ import annotations
 

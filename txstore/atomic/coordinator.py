@@ -1,4 +1,4 @@
-"""Runs two-phase commit over several databases. The store keeps the decision (docs/architecture/12-other-databases.md).
+"""Runs two-phase commit over several databases. The store keeps the decision.
 
     step                                                    a crash after it leaves         resolution
     1. the function runs, in a transaction of each database open transactions               PostgreSQL rolls them back
@@ -19,6 +19,7 @@ the former holders of its locks (barrier.py).
 
 *Invariants*: no prepared branch is committed before step 3, and none is rolled back once step 3 has committed. If the
 outcome of step 3 is unknown, the branches stay prepared, and recovery settles them.
+See docs/architecture/features.md#other-databases.
 """
 
 from __future__ import annotations

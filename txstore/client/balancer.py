@@ -1,4 +1,4 @@
-"""Orders the nodes that a call tries (decisions 007 and 028 in docs/decisions/).
+"""Orders the nodes that a call tries (docs/architecture/servers.md#client).
 
 The *gateway* is the node that takes a request and runs its statements. It is chosen by the first rule that applies:
 

@@ -1,9 +1,10 @@
-"""Keeps the addresses that a client knows, and follows the lists of nodes that come with replies (decision 028).
+"""Keeps the addresses that a client knows, and follows the lists of nodes that come with replies.
 
 The nodes' addresses may be useless to a client behind a tunnel or outside of their containers. So it adopts them only
 once it has got a list through an address that is itself in that list, which shows that such addresses work from here.
 
 *Invariants*: an address keeps its index for ever. An older list never replaces a newer one of the same cluster.
+See docs/architecture/servers.md#client.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Retries one request until its outcome is known or its time is up (docs/architecture/7-node.md).
+"""Retries one request until its outcome is known or its time is up (docs/architecture/transactions.md#retries).
 
 The *gateway* is the node that takes the request, and an *attempt* is one try to commit it, under its own transaction
 id. To *fence* an attempt is to abort it unless it has committed.

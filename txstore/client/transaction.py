@@ -1,4 +1,4 @@
-"""Runs an interactive transaction (docs/architecture/5-shard-transactions.md).
+"""Runs an interactive transaction (docs/architecture/transactions.md#interactive-transactions).
 
 A failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. Once a transaction has
 been aborted, as after a lost conflict, every later call but `rollback` raises that error. A commit whose answer was

@@ -3,7 +3,7 @@
 An *application* is a program that connects to the nodes with a certificate of its own. That has its name as the common
 name (CN), and each right as an organizational unit (OU). Its user number follows from the name, so its transactions,
 idempotency keys and decisions stay its own when it gets a new certificate. A *decision* is the row that records the
-commit of a transaction across other databases (docs/architecture/12-other-databases.md).
+commit of a transaction across other databases (docs/architecture/features.md#other-databases).
 """
 
 from __future__ import annotations

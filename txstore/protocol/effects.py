@@ -1,4 +1,4 @@
-"""Defines *effects*: what a statement does to its SQL session, besides its writes (decision 023).
+"""Defines *effects*: what a statement does to its SQL session, besides its writes (docs/architecture/sql.md#effects).
 
 A statement runs in a worker's embedded PostgreSQL, which has no such session. So functions such as `pg_notify` only
 report what they would do there, and the session carries that out when it gets the result.
@@ -49,7 +49,8 @@ class EffectKind(StrEnum):
     # A statement stops at an advisory lock that its session lacks. It then asks for the lock with one of these kinds.
     WAIT_FOR_LOCK = "wait"
     TRY_LOCK = "try"
-    NEEDS_ROWS = "needs rows"  # it stops in the same way at a statistics view, and names a `RowSet` (decision 036)
+    # It stops in the same way at a statistics view, and names a `RowSet` (docs/architecture/sql.md#statistics-views).
+    NEEDS_ROWS = "needs rows"
 
 
 class AdvisoryMode(StrEnum):

@@ -1,4 +1,4 @@
-"""Splits a byte stream into frames (docs/architecture/2-wire-and-journal.md).
+"""Splits a byte stream into frames (docs/architecture/replication.md#wire).
 
     frame = length of the body, 4 bytes big-endian | body
 

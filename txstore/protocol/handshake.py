@@ -1,4 +1,4 @@
-"""Defines how a connection to a node begins (docs/architecture/2-wire-and-journal.md).
+"""Defines how a connection to a node begins (docs/architecture/replication.md#wire).
 
     dialler                                acceptor
           <------- mutual TLS 1.3 ------->             each certificate names a role, and the acceptor's is `node`

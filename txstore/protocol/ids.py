@@ -1,8 +1,8 @@
 """Names nodes, groups and transactions.
 
 A node is a small positive number (`1` is shown as `n1`). A group is a coordinator (`c1`, `c2`, …) or a shard (`s0`,
-`s1`, …). A gateway generates a transaction id of 25 bytes for every *attempt* to commit (docs/architecture/7-node.md).
-These are its fields, with their sizes in bytes:
+`s1`, …). A gateway generates a transaction id of 25 bytes for every *attempt* to commit
+(docs/architecture/transactions.md#retries). These are its fields, with their sizes in bytes:
 
     time 8 | node 1 | boot 3 | counter 5 | owner 3 | commit group 2 | cluster 3        all big-endian
 
@@ -10,7 +10,8 @@ These are its fields, with their sizes in bytes:
 - `node` is the gateway's node, `boot` counts that node's starts, and `counter` tells apart the ids of one start.
 - `owner` is the user who began the transaction, or 0 for a program with the cluster secret.
 - The commit group commits the attempt and keeps its outcome. If it is a coordinator, the same two bytes may also name
-  an *anchor*: a shard that takes its place if the transaction uses no other shard (decision 031).
+  an *anchor*: a shard that takes its place if the transaction uses no other shard
+  (docs/architecture/transactions.md#two-phase-commit).
 - `cluster` is the beginning of the cluster's id.
 
 A transaction's *priority* is derived from the first 20 bytes of its first id (nodes/core/txn/priorities.py), so

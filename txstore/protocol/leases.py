@@ -1,4 +1,4 @@
-"""Builds named locks, leases and elections from the transactions of lock_table.py (docs/architecture/16-locks.md).
+"""Builds named locks, leases and elections from the transactions of lock_table.py.
 
 A *claim* asks for a lock. Once granted, it is a *lease*, which ends after its `ttl` in seconds unless it is renewed. A
 *fence* makes a transaction commit only while a lease holds. The Python client and the nodes' SQL sessions both use this
@@ -11,6 +11,7 @@ often only while few are ahead of it and the queue has just moved.
 *Invariant*: `is_held` turns false before the store ends the lease. It measures the ttl from the moment before the
 request was sent, and the store only from when the request ran. That fails if the store's time jumps ahead or this
 machine is suspended, and then only a fence protects data.
+See docs/architecture/features.md#named-locks.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Defines the largest row, from which the limits of all paths that carry rows follow (docs/architecture/8-sql.md).
+"""Defines the largest row, from which the limits of all paths that carry rows follow (docs/architecture/sql.md#values).
 
 It also has the limit on connections, which both the SQL server and the nodes need.
 """

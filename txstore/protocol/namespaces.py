@@ -1,4 +1,4 @@
-"""Defines how the names of the catalog's entries tell their database (decision 019).
+"""Defines how the names of the catalog's entries tell their database (docs/architecture/sql.md#catalog).
 
 All databases share one catalog. A *namespace* is the prefix of the names of one database's objects.
 

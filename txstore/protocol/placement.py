@@ -1,4 +1,4 @@
-"""Defines what operators see of the balancer, and what they can tell it (docs/architecture/22-balancer.md).
+"""Defines what operators see of the balancer, and what they can tell it (docs/architecture/cluster.md#balancer).
 
 The *balancer* runs in the leader of the shard `s0`. It decides which nodes have the replicas and the leader of each
 replicated *group*, and which shards split.

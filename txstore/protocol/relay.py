@@ -1,7 +1,7 @@
 """Defines the messages on a *link*, over which an SQL server relays its clients' bytes to their sessions in a node.
 
 A link is a connection from the SQL server to a node that carries only batches of these *items*
-(docs/architecture/15-postgresql-protocol.md). A session is known by its `pid`.
+(docs/architecture/servers.md#sql-server). A session is known by its `pid`.
 
 In each direction, the sender pauses once a session has WINDOW_BYTES under way that the other end has not acknowledged.
 Each Input and Output acknowledges with `taken`: the number of bytes that its sender has accepted since the session

@@ -177,7 +177,7 @@ NO_SEED = RandomSeed()
 
 
 class Isolation(Enum):
-    """Lists the isolation levels under PostgreSQL's names (docs/architecture/5-shard-transactions.md)."""
+    """Lists the isolation levels under PostgreSQL's names (docs/architecture/transactions.md#isolation-levels)."""
 
     READ_COMMITTED = "read committed"
     REPEATABLE_READ = "repeatable read"

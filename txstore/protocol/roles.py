@@ -1,4 +1,4 @@
-"""Defines roles, owners and privileges (decision 020).
+"""Defines roles, owners and privileges (docs/architecture/sql.md#privileges).
 
 A role's id is its object id in PostgreSQL. It follows from the id of Django's user or group, which is never reused. So
 a name that is deleted and created again inherits nothing.

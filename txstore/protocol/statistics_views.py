@@ -1,7 +1,8 @@
-"""Names the sets of rows behind PostgreSQL's statistics views and functions (decision 036).
+"""Names the sets of rows behind PostgreSQL's statistics views and functions.
 
 A set travels as a JSON array with one object for each row. The keys are the names of PostgreSQL's columns, and a
 missing one is NULL. `datname` stands for the columns that have the id of a database.
+See docs/architecture/sql.md#statistics-views.
 """
 
 from __future__ import annotations

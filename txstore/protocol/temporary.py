@@ -1,4 +1,4 @@
-"""Names the schemas that hold the temporary objects of SQL sessions (decision 023).
+"""Names the schemas that hold the temporary objects of SQL sessions (docs/architecture/sql.md#effects).
 
 No user can create a schema whose name begins with `pg_`, and tools leave such schemas out. A session holds the named
 lock of its schema for as long as it lives.

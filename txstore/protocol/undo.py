@@ -1,4 +1,4 @@
-"""Defines the two statements with which `txstore undo` reverses changes of rows (docs/architecture/23-undo.md).
+"""Defines the two statements with which `txstore undo` reverses changes of rows (docs/architecture/features.md#undo).
 
 Both need `Statement.is_restore`, and so the cluster secret. The name of a table follows their text, and their only
 parameter has encoded `ChangedRows`.

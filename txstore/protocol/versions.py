@@ -1,4 +1,4 @@
-"""Defines the versions of rows and definitions that backups consist of (docs/architecture/18-backups.md).
+"""Defines the versions of rows and definitions that backups consist of (docs/architecture/features.md#backups).
 
 Tables are named by their ids in the catalog, and columns by their positions, because no schema change alters these.
 Values are PostgreSQL's texts. Archives store these types, so fields may only be added at the end, with a default.

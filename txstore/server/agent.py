@@ -1,4 +1,4 @@
-"""The agent, which runs on each host of a cluster that spans several (docs/architecture/19-hosts.md).
+"""The agent, which runs on each host of a cluster that spans several (docs/architecture/cluster.md#hosts).
 
 `up` starts it as `python -m txstore.server.agent`. It makes this host's nodes members, and copies the list of hosts and
 the shared settings from the store into the data directory. Over HTTPS, it admits joining hosts, and tells the admin of

@@ -1,1 +1,1 @@
-"""Decides where replicas and leaders go, and which shards split (docs/architecture/22-balancer.md)."""
+"""Decides where replicas and leaders go, and which shards split (docs/architecture/cluster.md#balancer)."""

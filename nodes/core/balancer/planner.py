@@ -1,4 +1,4 @@
-"""Maps the state of a cluster to the balancer's next move (docs/architecture/22-balancer.md).
+"""Maps the state of a cluster to the balancer's next move (docs/architecture/cluster.md#balancer).
 
 The rules have a fixed order: repair, spread over hosts and zones, relieve disks, split by size, even out replicas, even
 out leaders, and split by load. This resembles the allocator of CockroachDB and the schedulers of TiKV's placement

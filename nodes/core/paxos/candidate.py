@@ -7,7 +7,7 @@ Answers arrive in pages. These are consistent, because an acceptor accepts no lo
 membership change that phase 1 finds, a majority of the new members must answer too, because they may have chosen later
 slots. An empty slot gets a no-op, so the log has no gaps (P16). An acceptor that has trimmed a requested slot does
 not count, because its answer lacks that value.
-See Paxos Made Simple, section 3, and docs/architecture/3-replicated-logs.md. messages.py explains the cases.
+See Paxos Made Simple, section 3, and docs/architecture/replication.md. messages.py explains the cases.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 An entry is delivered when it is chosen and durable here, and all earlier ones are delivered (case P14). An entry that
 follows one of a newer epoch is delivered as a no-op, so a leader's first entry ends all older epochs
-(docs/architecture/3-replicated-logs.md). Otherwise an entry of a deposed leader could surface in a later phase 1, and
+(docs/architecture/replication.md). Otherwise an entry of a deposed leader could surface in a later phase 1, and
 take effect after a successor has acted without it. Missing entries are fetched from the leader, one page at a time.
 messages.py explains the cases.
 

@@ -1,4 +1,4 @@
-"""Implements `ReplicatedLog` with Multi-Paxos (docs/architecture/3-replicated-logs.md).
+"""Implements `ReplicatedLog` with Multi-Paxos (docs/architecture/replication.md).
 
 A follower that hears no leader for a random timeout starts a pre-vote. If a majority agrees, it runs phase 1 for all
 slots not known to be chosen. It then proposes the entries that it found, appends a no-op, and leads.

@@ -1,4 +1,4 @@
-"""Collects a Raft replica's effects until the next drain (docs/architecture/3-replicated-logs.md).
+"""Collects a Raft replica's effects until the next drain (docs/architecture/replication.md).
 
 Votes and acknowledgements (`sends_after_sync`) may be sent only when all earlier records are durable, including those
 of earlier drains. A drain without records has no write to wait for. So these messages stay here until the last write is

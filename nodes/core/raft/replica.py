@@ -2,7 +2,7 @@
 
 `RaftReplica` holds the shared state and the rules for terms and votes. It always has one `Role`: follower, candidate or
 leader. As in the paper, `commit_index` is the last slot known to be chosen. nodes/core/replicated_log.py defines the
-terms, and messages.py explains the sources and the cases, such as R01. See docs/architecture/3-replicated-logs.md.
+terms, and messages.py explains the sources and the cases, such as R01. See docs/architecture/replication.md.
 
 *Invariants*: the term never decreases. Neither do the commit index and the delivered slot, except that a restart resets
 them to the store's applied slot. A term has at most one leader. Entries are delivered when they are chosen and durable
@@ -917,7 +917,7 @@ class Leader(Role):
 
         Proposals are refused meanwhile. If it takes longer than the minimum election timeout, this replica does not
         just go on, but stands for election in a new term. Its state machine relies on that: it takes a refused proposal
-        for the end of its leadership (decision 004).
+        for the end of its leadership (docs/architecture/replication.md#elections).
         """
         to = self._most_caught_up() if to is None else to
         if to not in self.peers or to not in self.replica.members.voters or self._transfer_to is not None:

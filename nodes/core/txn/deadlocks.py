@@ -1,4 +1,4 @@
-"""Finds cycles in the cluster's wait-for graph, and breaks them (docs/architecture/5-shard-transactions.md).
+"""Finds cycles in the cluster's wait-for graph, and breaks them (docs/architecture/transactions.md#deadlocks).
 
 Shard leaders and gateways report their edges to the leader of `c1`. These reports date from different moments, so a
 cycle counts only if a second round of reports repeats all its edges (Ho and Ramamoorthy 1982). The cheapest of these

@@ -1,8 +1,9 @@
-"""Defines the messages between gateways, participants and coordinators (docs/architecture/6-two-phase-commit.md).
+"""Defines the messages between gateways, participants and coordinators.
 
 A *gateway* is the node that drives a client's request, and a *participant* is a shard that the transaction uses. A
 transaction's *commit group* decides it and keeps its outcome. That is a coordinator group, or its only shard. The id of
-an interactive transaction may also name an *anchor*: a shard that commits it if it uses no other (decision 031).
+an interactive transaction may also name an *anchor*: a shard that commits it if it uses no other
+(docs/architecture/transactions.md#two-phase-commit).
 
     gateway            shard leaders             coordinator group
       │ Execute(PREPARE) ─> locks, evaluate
@@ -26,6 +27,7 @@ In all messages, `txn` is a transaction id, `gateway` and `leader` are node numb
 to its request. A *fragment* is the part of a statement that one shard runs (nodes/sql/schema.py).
 
 These messages use the tags 1-39, and some from 200 up. A tag must be unique in `NodeMessage` (nodes/messages.py).
+See docs/architecture/transactions.md#two-phase-commit.
 """
 
 from __future__ import annotations
@@ -90,10 +92,11 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     client holds it open. The server cannot retry such a transaction, so it is not wounded (aborted in favour of an
     older one). Only a REVOKE that has waited too long does that (`Participant._preempt_for`).
 
-    A step that `prepares` is answered when its tentative PrepareTxn is applied (decision 016). It fails with WOULD_WAIT
-    if it needs a worker or has to wait for a lock. A step that `probes` tries a statement by key under locks, in place
-    of a search in a snapshot. It waits for its planned locks only if they name committed rows, as that search would.
-    Otherwise it fails with WOULD_WAIT too.
+    A step that `prepares` is answered when its tentative PrepareTxn is applied
+    (docs/architecture/transactions.md#interactive-transactions). It fails with WOULD_WAIT if it needs a worker or has
+    to wait for a lock. A step that `probes` tries a statement by key under locks, in place of a search in a snapshot.
+    It waits for its planned locks only if they name committed rows, as that search would. Otherwise it fails with
+    WOULD_WAIT too.
     """
 
     txn: bytes
@@ -531,7 +534,7 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
 
 class ReadIndexRequest(msgspec.Struct, array_like=True, tag=220):
     """A gateway that has drawn `ts` asks another node about its replicas of the `shards`. The answers let it read at
-    `ts` from its own replicas (docs/architecture/5-shard-transactions.md).
+    `ts` from its own replicas (docs/architecture/transactions.md#follower-reads).
     """
 
     ts: int

@@ -1,15 +1,16 @@
-"""Measures in one replica's ticks how long ago the oracle issued a timestamp (docs/architecture/11-clocks.md).
+"""Measures in one replica's ticks how long ago the oracle issued a timestamp.
 
 Oracle time follows the wall clocks, which can jump. A jump must not shorten a retention period, so expiry never depends
 on the difference between two timestamps. Instead, each replica periodically records the newest timestamp that it knows.
 A value recorded an hour ago was issued at least an hour ago, and so were all smaller ones.
 
 A long read or transaction *holds* its timestamp: its gateway sends heartbeats, and each one starts the retention period
-of that timestamp anew (decision 015).
+of that timestamp anew (docs/architecture/storage.md#garbage-collection).
 
 *Invariant*: no value counts as older than it is. A restart loses the samples, and ticks pause while a node is stopped.
 Both only make the replica keep data longer. A restart also loses the holds. That is safe, because without old samples
 nothing expires for a whole retention period, and no lost hold would have lasted longer.
+See docs/architecture/transactions.md#clocks.
 """
 
 from __future__ import annotations

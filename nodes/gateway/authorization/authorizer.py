@@ -1,4 +1,4 @@
-"""Decides as which role a statement runs. PostgreSQL checks that role's privileges when it plans (decision 020).
+"""Decides as which role a statement runs. PostgreSQL checks that role's privileges when it plans.
 
 A *user* is the number by which a node knows its client: 0 for a program that holds the cluster secret, or that of a
 user of the web server or of an application. A *role* is what PostgreSQL grants privileges to. An application's role is
@@ -8,6 +8,7 @@ statements.py assigns the roles before it plans. Change feeds and error messages
 the privileges here.
 
 *Invariant*: the ids in a statement's context come from this node, never from a client.
+See docs/architecture/sql.md#privileges.
 """
 
 from __future__ import annotations

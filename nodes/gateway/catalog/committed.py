@@ -70,8 +70,8 @@ class Catalog:
     def table_in(self, database: str, name: str) -> TableDef | None:
         """Looks up a name that a client has given within a database.
 
-        A full name begins with the *namespace* of its database (decision 019). A `name` that already has one finds
-        nothing, so that a client cannot reach into another database.
+        A full name begins with the *namespace* of its database (docs/architecture/sql.md#catalog). A `name` that
+        already has one finds nothing, so that a client cannot reach into another database.
         """
         database_entry = find_database(self.table, database)
         return (

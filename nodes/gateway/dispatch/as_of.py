@@ -1,4 +1,4 @@
-"""Parses `as_of`, which names the past time that a request reads (docs/architecture/7-node.md).
+"""Parses `as_of`, which names the past time that a request reads (docs/architecture/transactions.md#follower-reads).
 
     "115640483…"                     an oracle timestamp from a reply
     "-5s", "-1500ms", "-2m", "-1h"   this long ago

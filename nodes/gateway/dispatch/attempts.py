@@ -99,11 +99,12 @@ class AttemptRegistry:
     # -- starting and ending attempts
 
     def choose_coordinator(self) -> str:
-        """Returns the commit group for a transaction that may need several shards (decision 028).
+        """Returns the commit group for a transaction that may need several shards.
 
         It prefers a coordinator group that this node leads, which saves a round trip. A node that leads none takes the
         available groups in turn. It stays with each for a whole tick, so that the messages of that tick go to one
         leader, and share frames.
+        See docs/architecture/transactions.md#two-phase-commit.
         """
         host = self._host
         groups = ids.coordinator_groups(self._host.coordinators)
@@ -125,7 +126,8 @@ class AttemptRegistry:
     def new_txn_id(self, commit_group: str, user: int, anchor: int = 0) -> bytes:
         """Returns a new id. Its timestamp is `newest_ts`, which the caller must keep recent.
 
-        `anchor` is the number of a shard that may commit the transaction in one phase, or 0 (decision 031).
+        `anchor` is the number of a shard that may commit the transaction in one phase, or 0
+        (docs/architecture/transactions.md#two-phase-commit).
         """
         self._counter += 1
         host = self._host

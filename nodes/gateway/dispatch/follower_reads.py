@@ -1,4 +1,4 @@
-"""Serves stale reads, and reads of the past, from this node's replicas (docs/architecture/7-node.md).
+"""Serves stale reads, and reads of the past, from this node's replicas.
 
 A timestamp is *closed* on a shard when all commits up to it are in the shard's log, up to a known slot. While such
 reads arrive, the node periodically fetches a timestamp and asks the shards' leaders. Other requests pay nothing for
@@ -12,6 +12,7 @@ this.
 from the moment at which the node asked the oracle for an equal or lower one. If a replica refuses, or nothing recent
 enough is closed, the read silently falls back to the leaders.
 *Left out*: network distance. A node without a replica asks any connected node that has one.
+See docs/architecture/transactions.md#follower-reads.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """Binds an idempotency key (`Idempotency-Key`) to a commit, and answers repeats
-(docs/architecture/6-two-phase-commit.md).
+(docs/architecture/transactions.md#retries).
 
 A client chooses the key, and at most one request commits under it. The commit group stores the key together with the
 decision, the results and a *digest* of the request. The digest tells a repeat from another request that reuses the key.

@@ -1,4 +1,4 @@
-"""Serves a fresh snapshot from this node's replicas (docs/architecture/5-shard-transactions.md).
+"""Serves a fresh snapshot from this node's replicas (docs/architecture/transactions.md#snapshot-reads).
 
     fetch ts ──> one ReadIndexRequest(ts) to each node ──> epochs, slots, write locks ──> all rounds, without a message
 

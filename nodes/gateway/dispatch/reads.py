@@ -1,4 +1,4 @@
-"""Reads all shards of a read-only request at one timestamp, without locks (docs/architecture/5-shard-transactions.md).
+"""Reads all shards of a read-only request at one timestamp, without locks.
 
 Callers use `ReadRouter`. They pass `parts`, which has the fragments of SQL that each shard runs, and get each shard's
 rows.
@@ -7,6 +7,7 @@ The timestamp is fresh from the oracle, or a past one that the oracle is known t
 timestamp if it is closed (follower_reads.py). Otherwise the leaders do, and after a leader change the read is resent at
 the same timestamp. A read of the LATEST rows skips the oracle if it asks one shard for a few keys. A snapshot that is
 read in several rounds tries this node's replicas (local_reads.py).
+See docs/architecture/transactions.md#snapshot-reads.
 """
 
 from __future__ import annotations

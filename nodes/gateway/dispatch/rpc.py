@@ -497,9 +497,10 @@ class RpcClient:
         Task(self._fence(txn, deadline) if fence else self._status(txn, deadline), callback)
 
     def fence_at_anchor(self, txn: bytes, deadline: int, callback: StatusCallback) -> None:
-        """Fences a transaction only at its anchor, the shard that was asked to commit it in one phase (decision 031).
+        """Fences a transaction only at its anchor, the shard that was asked to commit it in one phase.
 
         Only the gateway of such a commit knows that the coordinator group need not be asked.
+        See docs/architecture/transactions.md#two-phase-commit.
         """
         Task(self._ask_group(ids.anchor_of(txn), txn, True, deadline), callback)
 
@@ -529,7 +530,7 @@ class RpcClient:
         """Asks the groups that may have committed the transaction, and with `fence` also fences it there.
 
         A transaction whose id names an *anchor* shard commits either there in one phase, or at its coordinator group in
-        two (decision 031). So it asks in this order:
+        two (docs/architecture/transactions.md#two-phase-commit). So it asks in this order:
 
         - The coordinator group. A commit, or an abort that no fence has caused, is the answer.
         - The anchor. A commit is the answer. An abort is not, because a two-phase commit need not include that shard.

@@ -1,4 +1,4 @@
-"""Runs a statement with functions or triggers, whose rows no plan tells in advance (decision 021).
+"""Runs a statement with functions or triggers, whose rows no plan tells in advance.
 
     PostgreSQL runs it on the known rows ── read what that run has looked for ── write ── check constraints
                         ^                                  │
@@ -21,6 +21,7 @@ snapshot, without locks. Only the keys of a run that has found all its rows ther
 *Invariant*: a run counts only if it had every row that its statements could have found, and none that SKIP LOCKED has
 only *peeked* at, which means read without a lock. All reads belong to the transaction, so the statement has the same
 isolation as any other.
+See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations

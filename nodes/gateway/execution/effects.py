@@ -1,4 +1,4 @@
-"""Passes on the effects of a statement's last run: to its transaction, and to its SQL session (decision 023).
+"""Passes on the effects of a statement's last run: to its transaction, and to its SQL session.
 
 An *effect* is something that a statement does besides changing rows, such as pg_notify, set_config, nextval or taking
 an advisory lock (txstore/protocol/effects.py). PostgreSQL only reports these, because its runs are rolled back.
@@ -6,6 +6,7 @@ an advisory lock (txstore/protocol/effects.py). PostgreSQL only reports these, b
 Notifications are rows in a table. If an SQL session holds the transaction open, it sends those of pg_notify itself, in
 order with those of its NOTIFY. In any other transaction that writes, the gateway adds them as a *last write*, just
 before the commit. The other last write empties the temporary tables that have ON COMMIT DELETE ROWS.
+See docs/architecture/sql.md#effects.
 """
 
 from __future__ import annotations

@@ -434,7 +434,7 @@ class Executor:
         prepare.
 
         If that step meets a lock or a problem, it is taken back. The checks then run again in ordinary steps, which can
-        wait and report errors (decision 016).
+        wait and report errors (docs/architecture/transactions.md#interactive-transactions).
         """
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"

@@ -1,4 +1,4 @@
-"""Runs a gathered statement (docs/architecture/8-sql.md). Start reading at `run`.
+"""Runs a gathered statement (docs/architecture/sql.md#gathered-statements). Start reading at `run`.
 
 A statement is *gathered* if the shards cannot run it themselves. The gateway reads the rows that each *scan* of
 PostgreSQL's plan needs. A worker process loads them into the embedded PostgreSQL, runs the statement, and returns its

@@ -1,4 +1,4 @@
-"""Decides how a statement of a transaction finds its rows (docs/architecture/5-shard-transactions.md).
+"""Decides how a statement of a transaction finds its rows (docs/architecture/transactions.md#isolation-levels).
 
 Under SERIALIZABLE, a statement locks all that it searches. Below that level, it locks only the rows that it changes or
 returns. There are three ways to search, and each falls back to the next:

@@ -1,8 +1,8 @@
 """Keeps the statements whose texts a session has sent before, and runs the reads among them.
 
-This is the gateway's part of the *short path* of SQL sessions (docs/architecture/8-sql.md). For a *known* statement,
-all that does not depend on its values is ready: the role, the plan, and the description of the rows. The shards still
-check the plan and the grants. known_steps.py runs those that need a transaction.
+This is the gateway's part of the *short path* of SQL sessions (docs/architecture/sql.md#short-path). For a *known*
+statement, all that does not depend on its values is ready: the role, the plan, and the description of the rows. The
+shards still check the plan and the grants. known_steps.py runs those that need a transaction.
 
 A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
 as `… WHERE id = 7` and `… WHERE id = 8`.

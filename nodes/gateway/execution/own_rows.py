@@ -1,7 +1,7 @@
 """Remembers which rows a transaction has written, so that its later statements need fewer rounds.
 
 A query that meets none of these rows can read a plain snapshot. A row that the transaction has written needs no
-snapshot, and no check as the parent of a foreign key (docs/architecture/5-shard-transactions.md).
+snapshot, and no check as the parent of a foreign key (docs/architecture/transactions.md#interactive-transactions).
 
 *Invariants*: every row that the transaction may have written is *touched*. A row is *present* only if it certainly
 exists, and the transaction holds at least the lock of an UPDATE on it (NX). For example, `UPDATE … WHERE id = 7` makes

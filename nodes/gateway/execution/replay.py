@@ -1,4 +1,4 @@
-"""Carries out the schema changes of a function or a DO block (decision 021).
+"""Carries out the schema changes of a function or a DO block (docs/architecture/sql.md#functions-and-triggers).
 
 PostgreSQL has run the code, and rolled it back. Its transaction now replays the statements that had an effect, as if
 the client had sent them. So they get the same locks, backfills and checks of privileges.

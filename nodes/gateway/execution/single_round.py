@@ -1,4 +1,4 @@
-"""Lets one attempt run and commit a bound INSERT or UPDATE, without steps (docs/architecture/8-sql.md).
+"""Lets one attempt run and commit a bound INSERT or UPDATE, without steps (docs/architecture/sql.md#bound-plans).
 
 A write with indexes or foreign keys usually takes several rounds, and then one more to prepare. If it is the only
 statement of a one-shot request and has a bound plan (bound_plans.py), all can travel with the prepare:

@@ -1,4 +1,4 @@
-"""Decides which tables this node keeps copies of, and feeds these copies (docs/architecture/8-sql.md).
+"""Decides which tables this node keeps copies of, and feeds these copies (docs/architecture/sql.md#large-statements).
 
 The copies are in the embedded PostgreSQL (nodes/postgres/execution/table_cache.py), so that a large SELECT need not
 move all its rows each time. A read is *large* if the shards scan at least `table_cache_rows` rows for it, or if it

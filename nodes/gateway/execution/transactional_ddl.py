@@ -118,7 +118,7 @@ class TransactionalDdl:
         return plan
 
     async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:
-        """Gives a table or a materialized view the rows of its query (decision 023)."""
+        """Gives a table or a materialized view the rows of its query (docs/architecture/sql.md#effects)."""
         if fill.before:
             await self._change([replace(statement, sql=fill.before)], now_us, deadline)
         insert = replace(statement, sql=fill.insert, context=fill.context, is_internal=False, settings=None)

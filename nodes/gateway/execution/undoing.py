@@ -1,4 +1,4 @@
-"""Runs the two statements of an undo (txstore/protocol/undo.py, docs/architecture/23-undo.md)."""
+"""Runs the two statements of an undo (txstore/protocol/undo.py, docs/architecture/features.md#undo)."""
 
 from __future__ import annotations
 

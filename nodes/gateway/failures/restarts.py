@@ -1,4 +1,4 @@
-"""Runs a statement again after a failure that can be mended. `Reason` lists these (docs/architecture/8-sql.md).
+"""Runs a statement again after a failure that can be mended. `Reason` lists these (docs/architecture/sql.md#restarts).
 
 Something must change before the next run, and the *owner* of that thing calls `with_restarts`. A session owns its
 advisory locks, a request its plan and its attempt, and a transaction its locks and its snapshot. These loops are

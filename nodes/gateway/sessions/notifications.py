@@ -2,10 +2,10 @@
 
 All three take effect when their transaction commits. A session gets notifications only between its transactions.
 
-Notifications reach the sessions of all nodes (docs/architecture/17-change-feeds.md). A transaction that notifies writes
-one row of `txstore_notifications`. While any of its sessions listens, a node follows that table's *change feed*, which
-lists the committed changes in order. A new row replaces an older one with the same key, so the table needs no cleaning
-(txstore/protocol/notifications.py). Within the node, a page of the feed takes this way:
+Notifications reach the sessions of all nodes (docs/architecture/features.md#change-feeds). A transaction that notifies
+writes one row of `txstore_notifications`. While any of its sessions listens, a node follows that table's *change feed*,
+which lists the committed changes in order. A new row replaces an older one with the same key, so the table needs no
+cleaning (txstore/protocol/notifications.py). Within the node, a page of the feed takes this way:
 
     NotificationHub (one per node) -> _UserSubscribers (one per user) -> SessionNotifications -> client
 

@@ -3,7 +3,7 @@
 An example is `SELECT set_config('app.tenant', '7', false), pg_backend_pid()`. session.py runs such a SELECT without the
 store. So it does not count as the transaction's first query, and can still set `txstore.as_of`, as SET can. In other
 statements, the embedded PostgreSQL runs these functions as far as it can
-(docs/decisions/023-the-session-travels-with-the-statement.md).
+(docs/architecture/sql.md#effects).
 """
 
 from __future__ import annotations

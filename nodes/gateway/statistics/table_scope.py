@@ -1,7 +1,8 @@
-"""Tells the SQL server which tables and databases a session's statistics views may describe (decision 036).
+"""Tells the SQL server which tables and databases a session's statistics views may describe.
 
 As in PostgreSQL, every role sees the sizes and the counters of all tables of its database, and the sizes of the
 databases to which it may connect.
+See docs/architecture/sql.md#statistics-views.
 """
 
 from __future__ import annotations

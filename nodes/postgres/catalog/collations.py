@@ -1,6 +1,7 @@
 """Computes the foldings that need ICU or the C library (nodes/sql/values/collations.py), and checks locales.
 
-A *folding* maps the texts that count as equal to one key, which indexes and searches can compare (decision 022).
+A *folding* maps the texts that count as equal to one key, which indexes and searches can compare
+(docs/architecture/sql.md#values).
 
 This module has a connection of its own. A worker needs keys also while its main connection is busy with a statement,
 and when it runs a shard's SQL in SQLite.

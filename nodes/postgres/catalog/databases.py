@@ -1,8 +1,8 @@
 """Gives a worker the catalog of each database, and shows the store's databases in the embedded PostgreSQL.
 
-The store has one catalog. A database is a *namespace* in it, which is a prefix of its entries' names (decision 019).
-Roles and the databases themselves are shared, so each database sees them. A *layer* has the uncommitted schema changes
-of one transaction.
+The store has one catalog. A database is a *namespace* in it, which is a prefix of its entries' names
+(docs/architecture/sql.md#catalog). Roles and the databases themselves are shared, so each database sees them. A *layer*
+has the uncommitted schema changes of one transaction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides what the code of users may do in the embedded PostgreSQL (decision 021).
+"""Decides what the code of users may do in the embedded PostgreSQL (docs/architecture/sql.md#functions-and-triggers).
 
 *Code* means the users' functions, procedures, triggers and DO blocks. With `debug_print_parse`, PostgreSQL *reports*
 each statement before running it: a notice has its tree, and the *stack* of calls (the CONTEXT field, innermost first).

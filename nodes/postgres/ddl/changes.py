@@ -1,4 +1,4 @@
-"""Has the embedded PostgreSQL run schema changes (docs/architecture/8-sql.md).
+"""Has the embedded PostgreSQL run schema changes (docs/architecture/sql.md#schema-changes).
 
 `PlanDdl` makes a *dry run*: it runs the DDL on the empty tables, describes the objects before and after it, and rolls
 back. nodes/sql/ddl/ turns the difference into changes of the catalog.

@@ -1,7 +1,8 @@
 """Supports the dry run of the statements that change owners and privileges, and reads their effects.
 
 These are GRANT, REVOKE, ALTER … OWNER, ALTER DEFAULT PRIVILEGES, DROP OWNED and REASSIGN OWNED. PostgreSQL runs them
-like any other DDL (changes.py), and the resulting privileges are stored in the entries (decision 020).
+like any other DDL (changes.py), and the resulting privileges are stored in the entries
+(docs/architecture/sql.md#privileges).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Has PostgreSQL run a statement on gathered rows, and finds out what it changed (docs/architecture/8-sql.md).
+"""Has PostgreSQL run a statement on gathered rows, and finds out what it changed.
 
     BEGIN ── fill the tables ── the client's own text ── compare the tables with what they held ── ROLLBACK
 
@@ -8,6 +8,7 @@ for the rows that the changes may concern although they were not gathered, such 
 collides, and the children of a deleted row. loader.py explains *hidden keys* and a table's *rules*.
 
 A result that is too large for one answer is *spooled*: its later pages go to temporary files.
+See docs/architecture/sql.md#gathered-statements.
 """
 
 from __future__ import annotations
@@ -470,9 +471,10 @@ class Evaluation:
         return self._database.reads_catalogs(self._identifiers, self._used_entries())
 
     def _random_sql(self) -> str:
-        """Returns the statements that give all runs of this statement the same random values and times (decision 021).
+        """Returns the statements that give all runs of this statement the same random values and times.
 
         The results of random() give its seed away, so that comes from another part of the key than the other values.
+        See docs/architecture/sql.md#functions-and-triggers.
         """
         key = self._work.random_key
         seed = f"SET seed = {int.from_bytes(key[:8]) / 2**64}"

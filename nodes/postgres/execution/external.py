@@ -1,4 +1,4 @@
-"""Evaluates a statement whose rows or changes do not fit in memory (docs/architecture/8-sql.md).
+"""Evaluates a statement whose rows or changes do not fit in memory (docs/architecture/sql.md#large-statements).
 
 It works like evaluation.py, but batch by batch. The rows come from temporary files, and the changes go to such files.
 A cursor that was opened before the statement still shows the old rows, in the order in which they were loaded. So each

@@ -1,4 +1,4 @@
-"""Writes the rows of a backup with the values that they had (docs/architecture/18-backups.md).
+"""Writes the rows of a backup with the values that they had (docs/architecture/features.md#backups).
 
 No CHECK or domain validates them again. Normally no code of users runs either, because the backup has their generated
 columns, and their keys in each index that calls a routine. PostgreSQL computes only the keys of other expressions, and

@@ -1,4 +1,4 @@
-"""Judges whether changes of rows can be undone, and turns them into writes (docs/architecture/23-undo.md).
+"""Judges whether changes of rows can be undone, and turns them into writes (docs/architecture/features.md#undo).
 
 PostgreSQL runs no statement on these rows, so no trigger and no action of a foreign key can fire. It only holds them,
 with their table's rules suspended (loader.py), to compute index keys and to answer questions about constraints.

@@ -1,6 +1,6 @@
 """Has PostgreSQL analyse a text, and makes its plan from the typed trees that PostgreSQL prints.
 
-Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/8-sql.md):
+Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/sql.md):
 
 - With *pushdown*, the shards run it themselves.
 - If it is *gathered*, the shards send the rows that it needs, and PostgreSQL runs it on these. PostgreSQL's generic

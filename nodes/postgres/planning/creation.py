@@ -1,10 +1,11 @@
-"""Adapts the DDL that takes its rows from a query, or that concerns temporary objects (decision 023).
+"""Adapts the DDL that takes its rows from a query, or that concerns temporary objects.
 
 PostgreSQL creates or empties the table WITH NO DATA, and ordinary statements fill it in the same transaction. A
 temporary object is an ordinary one in its session's schema. Whatever is malformed is left for PostgreSQL to report.
 
 For example, `CREATE TEMP TABLE t AS SELECT 1` becomes `CREATE TABLE S.t AS SELECT 1 WITH NO DATA`, where S is the
 session's schema (`read_creation`, `placed`). It is followed by `INSERT INTO S.t SELECT 1` (`fill_of`).
+See docs/architecture/sql.md#effects.
 """
 
 from __future__ import annotations

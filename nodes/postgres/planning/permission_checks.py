@@ -1,7 +1,8 @@
 """Has PostgreSQL check a role's privileges when a statement is planned, because most plans never reach it again.
 
 The plan records the versions of the entries that gave the role its privileges, and the shards confirm these when it
-runs (decision 020). `refuse_unauthorized` checks the changes of an evaluation once more, without PostgreSQL.
+runs (docs/architecture/sql.md#privileges). `refuse_unauthorized` checks the changes of an evaluation once more, without
+PostgreSQL.
 """
 
 from __future__ import annotations

@@ -1,1 +1,4 @@
-"""Runs statements that call functions or fire triggers, whose reads are not known beforehand (decision 021)."""
+"""Runs statements that call functions or fire triggers, whose reads are not known beforehand.
+
+See docs/architecture/sql.md#functions-and-triggers.
+"""

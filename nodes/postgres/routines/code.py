@@ -1,4 +1,4 @@
-"""Runs a statement with functions or triggers once, and finds out what that run depended on (decision 021).
+"""Runs a statement with functions or triggers once, and finds out what that run depended on.
 
 No plan tells in advance which rows such *code* will read. So a run works like execution/evaluation.py or
 execution/external.py, on the rows that are known so far. Its plan gets its tables, scans and sequences from what
@@ -13,6 +13,7 @@ the reads, but are costly for a *bulk* run, which has very many. A run may also 
 value, only to learn how many real values the gateway must take.
 
 `_Run` makes one run, and `_Dependencies` evaluates its reports.
+See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations

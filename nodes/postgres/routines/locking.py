@@ -1,4 +1,5 @@
-"""Passes the table locks and the lock timeouts of code on to the gateway (setup/43-locks.sql, decision 021).
+"""Passes the table locks and the lock timeouts of code on to the gateway (setup/43-locks.sql,
+docs/architecture/sql.md#functions-and-triggers).
 
 A run stops at a LOCK TABLE whose outcome it does not know. Once the run has had all its rows up to there, the gateway
 requests that lock, and repeats the run with the outcome. So no branch that the code would not take locks a table.

@@ -1,8 +1,9 @@
-"""Keeps code from having tables read or locked for a statement that it may not run (decision 021).
+"""Keeps code from having tables read or locked for a statement that it may not run.
 
 PostgreSQL reports a plan before it checks the privileges, and does not report a denial that a handler catches. Nor does
 a plan name its role, which SECURITY DEFINER, foreign keys and deferred triggers change. So if the caller's privileges
 are not enough, the run is repeated with *probes* on the tables (setup/42-probes.sql), which report that role.
+See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations

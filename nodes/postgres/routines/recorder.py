@@ -1,4 +1,4 @@
-"""Records what PostgreSQL reports while a statement runs the code of users (decision 021).
+"""Records what PostgreSQL reports while a statement runs the code of users.
 
 The reports are notices (client/sandbox.py): the plan of each nested statement, and messages from our functions in
 setup/. code.py turns them into scans. A plan's *shape* is its tree without constants and estimates, so a statement in a
@@ -9,6 +9,7 @@ anew for their values, or else holds for all values. No cached plan outlives the
 
 Code can forge the report of a version, but that only makes the store read more rows. The reports of probes
 (nested_privileges.py), table locks and events count only if their stack shows that our own function has sent them.
+See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations

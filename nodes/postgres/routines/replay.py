@@ -1,4 +1,4 @@
-"""Finds the statements that the gateway must replay for code that changes the schema (decision 021).
+"""Finds the statements that the gateway must replay for code that changes the schema.
 
 DDL within a function or a DO block runs only in the embedded PostgreSQL, and is rolled back. So catalog/bodies.py adds
 calls that *record* each statement, and that set a *mark* before and after it. The transaction then *replays* those that
@@ -12,6 +12,7 @@ are replayed. If `f` only inserts, `SELECT f()` is replayed.
 *Invariant*: each effect belongs to exactly one replayed statement, or else the code is refused. Code can record any
 text, but only under its own role. All replayed statements have the same role, so another role cannot slip in a
 statement that changes the rows which a *definer* finds. A definer is a SECURITY DEFINER function.
+See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations

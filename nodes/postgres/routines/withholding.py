@@ -1,4 +1,4 @@
-"""Keeps a caller from computing with what another role's function returns on too few rows (decision 021).
+"""Keeps a caller from computing with what another role's function returns on too few rows.
 
 A SECURITY DEFINER function may return a secret unless it finds a row, such as an embargo. In an early run that row is
 missing. The run's result is dropped, but its caller could sleep or lock a row by the secret.
@@ -16,6 +16,7 @@ A constraint can withhold a secret too, by its error. So the run also stops once
 these tables. The next run checks the foreign keys itself, and has the whole table if a key may be a duplicate.
 
 *Invariant*: a guarded run with withheld rows neither scans nor writes these tables unless it has the rows for that.
+See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations

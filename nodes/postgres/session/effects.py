@@ -1,4 +1,5 @@
-"""Shows an evaluation its session, and collects its effects on that session (setup/60-session.sql, decision 023).
+"""Shows an evaluation its session, and collects its effects on that session (setup/60-session.sql,
+docs/architecture/sql.md#effects).
 
 An *effect* is a change of the client's session: a notification, a setting, an advisory lock, or the value for
 `currval`. The session lives in the node, and not in the embedded PostgreSQL. So functions such as `set_config` only

@@ -1,5 +1,5 @@
--- Roles, owners and privileges (decision 020). The role txstore loads definitions and rows. A client's text runs as
--- the client's role. The JSON has the form of txstore/protocol/roles.py.
+-- Roles, owners and privileges (docs/architecture/sql.md#privileges). The role txstore loads definitions and rows. A
+-- client's text runs as the client's role. The JSON has the form of txstore/protocol/roles.py.
 
 -- Replaces the server's roles, unless it has a later version. It writes the catalogs itself, because the ids are given,
 -- memberships form cycles, and the databases of idle workers may still mention a role that has to go.

@@ -1,4 +1,5 @@
--- Supports the functions, procedures, aggregates and triggers of users (docs/architecture/8-sql.md).
+-- Supports the functions, procedures, aggregates and triggers of users
+-- (docs/architecture/sql.md#functions-and-triggers).
 
 -- Returns the types of a routine's arguments, which are part of its name in the catalog, or "" for another object.
 CREATE FUNCTION pg_catalog.txstore_arguments(id oid) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN

@@ -1,4 +1,4 @@
--- Extensions, collations, and the configurations and dictionaries of text search (decision 022).
+-- Extensions, collations, and the configurations and dictionaries of text search (docs/architecture/sql.md#values).
 
 -- Returns the extensions that the store supports (client/builds.py).
 CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAGE sql

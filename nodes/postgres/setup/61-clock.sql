@@ -1,4 +1,5 @@
--- Lets a run read the times that the run before it has read from clock_timestamp() (decision 021).
+-- Lets a run read the times that the run before it has read from clock_timestamp()
+-- (docs/architecture/sql.md#functions-and-triggers).
 
 -- This table stays empty. Its scans count the readings, because no exception sets that counter back.
 CREATE TABLE pg_catalog.txstore_clock ();

@@ -1,4 +1,4 @@
--- Supports materialized views and temporary schemas (planning/creation.py, decision 023).
+-- Supports materialized views and temporary schemas (planning/creation.py, docs/architecture/sql.md#effects).
 
 -- Only a table takes rows. So a materialized view passes for one while it is filled.
 CREATE PROCEDURE pg_catalog.txstore_as_table(view regclass, is_table bool) SECURITY DEFINER LANGUAGE plpgsql

@@ -1,4 +1,5 @@
--- Gives all runs of a statement the same random values (decision 021). `SET seed` does that only for random().
+-- Gives all runs of a statement the same random values (docs/architecture/sql.md#functions-and-triggers). `SET seed`
+-- does that only for random().
 
 -- Holds until the rollback. It uses an idle setting that only a superuser can read, because these values become secrets.
 CREATE PROCEDURE pg_catalog.txstore_set_random_key(key bytea) SECURITY DEFINER LANGUAGE plpgsql

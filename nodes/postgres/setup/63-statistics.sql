@@ -1,4 +1,4 @@
--- Gives the statistics views and functions the rows of the whole cluster (decision 036).
+-- Gives the statistics views and functions the rows of the whole cluster (docs/architecture/sql.md#statistics-views).
 
 -- Returns a set of rows (txstore/protocol/statistics_views.py). If the statement has not brought it, this stops the
 -- statement as a missing advisory lock does, and the session runs it again with the rows.

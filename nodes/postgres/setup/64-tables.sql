@@ -1,5 +1,6 @@
 -- Gives the size functions, the statistics of tables and the estimates in pg_class the figures of the shards
--- (decision 036). txstore/server/pgwire/table_views.py describes the sets `sizes` and `tables`.
+-- (docs/architecture/sql.md#statistics-views). txstore/server/pgwire/table_views.py describes the sets `sizes` and
+-- `tables`.
 
 -- Returns a set, or NULL in a statement that may not have one. So code that lists tables still runs.
 -- For the key of a relation, it may return only the part of the set that has this key (session/effects.py).

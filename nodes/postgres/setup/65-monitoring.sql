@@ -1,5 +1,5 @@
 -- What monitors need besides 63-statistics.sql: pg_stat_database, pg_stat_statements, the signals, and the predefined
--- roles for these (decision 036).
+-- roles for these (docs/architecture/sql.md#statistics-views).
 
 DO $$ DECLARE columns text; BEGIN
     SELECT string_agg(format('%I %s', attname, atttypid::regtype), ', ' ORDER BY attnum) INTO columns

@@ -1,5 +1,5 @@
 -- client/sandbox.py learns of a forbidden statement while that is already running. So PostgreSQL itself must refuse
--- whatever could outlast the connection (decision 021).
+-- whatever could outlast the connection (docs/architecture/sql.md#functions-and-triggers).
 
 -- Until a session ends, PL/pgSQL keeps the types of variables that the first caller's search path has found.
 CREATE PROCEDURE pg_catalog.txstore_recompile() SECURITY DEFINER LANGUAGE plpgsql

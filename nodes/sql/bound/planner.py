@@ -1,8 +1,9 @@
-"""Plans how the event loop evaluates a gathered statement itself, without PostgreSQL (docs/architecture/8-sql.md).
+"""Plans how the event loop evaluates a gathered statement itself, without PostgreSQL.
 
 The result is a *bound plan*: SQLite's SQL over the gathered rows or the parameters. searches.py and writes.py run it.
 It uses the translation of pushdown, so it knows no further operator or function. Each `plan_…` raises Untranslatable
 unless the statement has its shape.
+See docs/architecture/sql.md#bound-plans.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the bound plan of a SELECT on the event loop (docs/architecture/8-sql.md).
+"""Runs the bound plan of a SELECT on the event loop (docs/architecture/sql.md#bound-plans).
 
 Its operators are built once for each plan, so that a run only fills in keys:
 

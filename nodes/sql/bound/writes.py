@@ -1,4 +1,4 @@
-"""Runs the bound plan of an INSERT, an UPDATE or a DELETE on the event loop (docs/architecture/8-sql.md).
+"""Runs the bound plan of an INSERT, an UPDATE or a DELETE on the event loop (docs/architecture/sql.md#bound-plans).
 
     InsertRun    compute the rows ──────────────────────────┐
     UpdateRun    the shard updates the row with this key ───┼── WriteOperators: rows, index entries and checks

@@ -1,1 +1,4 @@
-"""Schema changes: turns what PostgreSQL made of DDL into changes of the catalog (docs/architecture/8-sql.md)."""
+"""Schema changes: turns what PostgreSQL made of DDL into changes of the catalog.
+
+See docs/architecture/sql.md#schema-changes.
+"""

@@ -1,4 +1,4 @@
-"""Plans the statements about databases (decision 019 in docs/decisions/).
+"""Plans the statements about databases (docs/architecture/sql.md#catalog).
 
 A database is an entry of the catalog, and a *namespace* with which the names of its objects begin. A *marker* is an
 entry that holds a namespace under a name which no client can use (txstore/protocol/namespaces.py).
@@ -179,7 +179,7 @@ class DatabasePlanner:
     def _set_locale(self, old: TableDef, locale: Locale) -> DdlPlan:
         """Plans to change the locale of an existing database, which only a new cluster and a restore do.
 
-        Only the store's own tables may exist, which mean the same under both locales (decision 022).
+        Only the store's own tables may exist, which mean the same under both locales (docs/architecture/sql.md#values).
         """
         detail = database_def(old)
         if detail.locale == locale:

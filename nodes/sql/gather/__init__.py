@@ -1,1 +1,4 @@
-"""Gathered statements: which rows PostgreSQL needs, and how its changes return (docs/architecture/8-sql.md)."""
+"""Gathered statements: which rows PostgreSQL needs, and how its changes return.
+
+See docs/architecture/sql.md#gathered-statements.
+"""

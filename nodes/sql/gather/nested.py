@@ -2,7 +2,7 @@
 
 No plan tells which rows a function or a trigger will read. So the code first runs on the rows that are known, and
 PostgreSQL reports the plan of each *nested* statement in it. The gateway reads what these plans scan, and repeats the
-run until they need nothing new (decision 021 in docs/decisions/, and nodes/postgres/routines/code.py).
+run until they need nothing new (docs/architecture/sql.md#functions-and-triggers, and nodes/postgres/routines/code.py).
 
 scans.py has the rules for one statement. But a statement also sees what earlier ones have written, so two more apply:
 

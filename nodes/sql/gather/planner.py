@@ -1,4 +1,4 @@
-"""Makes the plan of a gathered statement from PostgreSQL's plan (docs/architecture/8-sql.md).
+"""Makes the plan of a gathered statement from PostgreSQL's plan (docs/architecture/sql.md#gathered-statements).
 
 A statement is gathered if the shards cannot run it: the gateway reads the rows that it needs, and PostgreSQL runs it
 over them. scans.py finds out which rows these are. This module adds the order of the reads, the written tables with

@@ -1,1 +1,4 @@
-"""Pushdown: translates simple statements over one table to the SQL of the shards (docs/architecture/8-sql.md)."""
+"""Pushdown: translates simple statements over one table to the SQL of the shards.
+
+See docs/architecture/sql.md#pushdown.
+"""

@@ -1,4 +1,4 @@
-"""Decides whether the shards can run a statement themselves, and plans it (docs/architecture/8-sql.md).
+"""Decides whether the shards can run a statement themselves, and plans it (docs/architecture/sql.md#pushdown).
 
 Start reading at `plan_pushdown`. The shards can run a statement over one table if all its expressions can be
 translated. A write must not affect anything but its own rows: no index, foreign key, generated column or constraint

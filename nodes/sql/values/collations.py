@@ -1,8 +1,8 @@
 """Says what the engine may assume about a collation, and folds texts that are equal without being the same.
 
 A *folding* maps a text to a key. Two texts get the same key if they are equal as CITEXT, or under a nondeterministic
-collation (decision 022). Indexes, foreign keys and searches compare these keys. A folding is written as a text that
-needs no catalog, so that plans and the engine's SQL can carry it.
+collation (docs/architecture/sql.md#values). Indexes, foreign keys and searches compare these keys. A folding is written
+as a text that needs no catalog, so that plans and the engine's SQL can carry it.
 """
 
 from __future__ import annotations

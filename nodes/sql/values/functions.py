@@ -1,4 +1,4 @@
-"""Registers the functions and collations that a connection needs to run a plan (docs/architecture/8-sql.md).
+"""Registers the functions and collations that a connection needs to run a plan (docs/architecture/sql.md#pushdown).
 
 `semantics` and the modules of the types implement them. Their `StoreError`s pass through SQLite unchanged. All are
 deterministic, so CHECK constraints may use them.

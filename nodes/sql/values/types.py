@@ -1,4 +1,4 @@
-"""Lists the SQL types, and converts their values between three forms (docs/architecture/8-sql.md).
+"""Lists the SQL types, and converts their values between three forms (docs/architecture/sql.md#values).
 
     client ── encoder ──> engine ── printer ──> PostgreSQL's text
     client <── decoder ── engine <── parser ─── PostgreSQL's text

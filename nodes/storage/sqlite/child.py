@@ -1,4 +1,4 @@
-"""Lets the store of a new shard follow its parent until the split (docs/architecture/21-splits.md).
+"""Lets the store of a new shard follow its parent until the split (docs/architecture/cluster.md#splits).
 
 A split divides the hash slots of a shard, the *parent*, between two *children*. split.py copies a child's rows. The
 parent goes on committing meanwhile, so its later changes are applied to the copy too, as far as they concern these

@@ -1,4 +1,4 @@
-"""Opens and configures all connections to a replica's SQLite file (docs/architecture/4-engine.md).
+"""Opens and configures all connections to a replica's SQLite file (docs/architecture/storage.md).
 
 SQLite's checksum VFS ends each page with a checksum, and verifies it on every read from the database file. So a damaged
 page of that file causes an error (errors.py) instead of a wrong row. This does not cover the write-ahead log, whose

@@ -1,8 +1,9 @@
 """Stores a coordinator group's decisions, unacknowledged commits, idempotency keys and watermarks.
 
-A *decision* says whether a two-phase commit has committed or aborted (docs/architecture/6-two-phase-commit.md).
-nodes/core/txn/coordinator/state.py writes many decisions to this file at once, to keep each of them cheap. Until then
-they are only in the group's log and in memory. `DecisionStore` (nodes/core/engine.py) documents the methods.
+A *decision* says whether a two-phase commit has committed or aborted
+(docs/architecture/transactions.md#two-phase-commit). nodes/core/txn/coordinator/state.py writes many decisions to this
+file at once, to keep each of them cheap. Until then they are only in the group's log and in memory. `DecisionStore`
+(nodes/core/engine.py) documents the methods.
 
 *Invariants*: the local transaction that writes decisions also moves the applied slot past their log entries (store.py).
 """

@@ -1,4 +1,4 @@
-"""Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
+"""Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/storage.md).
 
 nodes/core/engine.py documents the methods. The engine *applies* log entries, which changes the file. It *evaluates* a
 user's statement by running it, noting the changed rows as *images* (images.py), and rolling back. And it *reads*

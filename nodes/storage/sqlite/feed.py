@@ -1,4 +1,4 @@
-"""Reads the changes of a table from its current rows and their history (docs/architecture/17-change-feeds.md).
+"""Reads the changes of a table from its current rows and their history (docs/architecture/features.md#change-feeds).
 
 A commit has changed a key if a version of it begins or ends at the commit's timestamp. The versions that a large
 transaction has spilled begin and end within its hidden interval instead (spills.py). In both cases, the change

@@ -1,4 +1,4 @@
-"""Makes row images from the changes of statements, and installs them (docs/architecture/4-engine.md).
+"""Makes row images from the changes of statements, and installs them (docs/architecture/storage.md#row-images).
 
 An *image* (`Image`) is what the log says about one changed row: the key and `_ts` of the committed version that it
 replaces, and the new row. An insert has no old version, and a delete has no new row.

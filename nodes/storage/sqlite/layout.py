@@ -13,7 +13,7 @@ unused column, a *gap*. For each gap, `TableDef.gaps` has the position of the co
 
 *Invariants*: each statement is built once per table, not per call. A constraint's physical name consists of the
 physical table and a number, so SQLite's message identifies exactly one constraint.
-An index is a table of its own. See docs/architecture/4-engine.md.
+An index is a table of its own. See docs/architecture/storage.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Remembers where a transaction has removed a row and given its key to another (docs/architecture/23-undo.md).
+"""Remembers where a transaction has removed a row and given its key to another (docs/architecture/features.md#undo).
 
 Such a *reinsert* leaves the same versions as an update, so `engine_reinserts` records its key and its timestamp. A
 large transaction may remove the row in one spill (spills.py) and insert the other later. That needs no record, because

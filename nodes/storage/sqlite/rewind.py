@@ -1,4 +1,4 @@
-"""Takes a store back to a timestamp, for the recovery from a lost majority (decision 017).
+"""Takes a store back to a timestamp, for the recovery from a lost majority.
 
 nodes/recovery/rebuild.py calls it when it rebuilds a cluster from the files of the nodes that are left.
 
@@ -7,6 +7,7 @@ Older history stays, and each later commit is recorded as aborted. No transactio
 in the store (spills.py).
 
 An *entry* is an object of the catalog. It is *materialized* (`laid_out`) if it has tables in SQLite (tables.py).
+See docs/architecture/cluster.md#lost-majority.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hides the rows that large transactions have spilled, and undoes their spills (docs/architecture/4-engine.md).
+"""Hides the rows that large transactions have spilled, and undoes their spills (docs/architecture/storage.md#spills).
 
 A large transaction moves its uncommitted writes into the store in numbered batches, its *spills*. A spill is installed
 like a commit at its own timestamp. `engine_hidden` has a *hidden interval* `[begin, end)` for each table with spills.

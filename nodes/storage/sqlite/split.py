@@ -1,4 +1,4 @@
-"""Makes the store of a new shard from that of the shard which splits (docs/architecture/21-splits.md).
+"""Makes the store of a new shard from that of the shard which splits (docs/architecture/cluster.md#splits).
 
 The new shard, the *child*, takes over some hash slots of its *parent*. A worker process copies the rows of these slots
 with their history, and all definitions. `ChildEngine` (child.py) then takes the parent's later changes, and ignores

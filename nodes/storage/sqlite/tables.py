@@ -1,4 +1,4 @@
-"""Tracks an engine's tables and their versions, and applies DDL (docs/architecture/4-engine.md).
+"""Tracks an engine's tables and their versions, and applies DDL (docs/architecture/storage.md).
 
 Every entry of the catalog counts as a table here, also one without rows, such as a view. The *horizon* is the oldest
 timestamp at which a snapshot may still read.

@@ -1,4 +1,4 @@
-"""Reads pages of the versions of rows and definitions, for backups (docs/architecture/18-backups.md).
+"""Reads pages of the versions of rows and definitions, for backups (docs/architecture/features.md#backups).
 
 It finds the changed rows as a change feed does (feed.py). Unlike that, it also reads sequences, dropped tables, and the
 copies that schema changes are filling. The *horizon* is the oldest timestamp whose history the store still keeps.

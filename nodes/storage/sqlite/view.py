@@ -1,4 +1,4 @@
-"""Lets a worker process read a replica's file and evaluate writes in memory (docs/architecture/4-engine.md).
+"""Lets a worker process read a replica's file and evaluate writes in memory (docs/architecture/storage.md#row-images).
 
 The main database is in memory, and the store is attached read-only. Before a statement writes to a table, the rows that
 it can find are copied to an in-memory table of the same name, which hides the store's. So the same SQL runs here and on

@@ -134,7 +134,10 @@ def copy(local_cluster, postgres) -> Iterator[Copy]:
 
 @pytest.fixture
 def copy_on_one_node(tmp_path, postgres) -> Iterator[Copy]:
-    """Shards on other nodes may abort a commit whose huge rows keep its gateway busy for 300 ms (decision 005)."""
+    """Shards on other nodes may abort a commit whose huge rows keep its gateway busy for 300 ms.
+
+    See docs/architecture/transactions.md#in-doubt.
+    """
     with running_cluster(tmp_path, nodes=1, shards=2, replicas=1) as node, copy_in(node, postgres) as made:
         yield made
 

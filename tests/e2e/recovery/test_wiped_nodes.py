@@ -1,6 +1,6 @@
 """Nodes that lost their data must not take part under their old names (case P24).
 
-See docs/architecture/1-shape.md.
+See docs/architecture/cluster.md#bootstrap.
 """
 
 from __future__ import annotations

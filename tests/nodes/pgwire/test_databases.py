@@ -1,4 +1,4 @@
-"""Tests databases and the search path through SQL sessions (decision 019)."""
+"""Tests databases and the search path through SQL sessions (docs/architecture/sql.md#catalog)."""
 
 from __future__ import annotations
 

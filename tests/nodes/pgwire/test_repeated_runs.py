@@ -1,4 +1,7 @@
-"""Code has the effects that it has on PostgreSQL, although the store runs it several times (decision 021)."""
+"""Code has the effects that it has on PostgreSQL, although the store runs it several times.
+
+See docs/architecture/sql.md#functions-and-triggers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Advisory locks, notifications, settings and `currval` work anywhere in a statement (decision 023)."""
+"""Advisory locks, notifications, settings and `currval` work anywhere in a statement.
+
+See docs/architecture/sql.md#effects.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests temporary objects, and tables that get the rows of a query (decision 023)."""
+"""Tests temporary objects, and tables that get the rows of a query (docs/architecture/sql.md#effects)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A caller learns nothing from what another role's function does on too few rows (decision 021)."""
+"""A caller learns nothing from what another role's function does on too few rows.
+
+See docs/architecture/sql.md#functions-and-triggers.
+"""
 
 from __future__ import annotations
 

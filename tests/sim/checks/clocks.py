@@ -3,7 +3,7 @@
 *Invariant checked*: a timestamp is at most one reservation ahead of the reference time, plus a small margin for each
 leader, because a new leader starts where the previous reservation ends. The reference is the highest time that a
 majority of clocks has ever shown, plus half of the time elapsed since.
-See docs/architecture/6-two-phase-commit.md.
+See docs/architecture/transactions.md#timestamps.
 """
 
 from __future__ import annotations

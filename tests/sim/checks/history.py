@@ -1,6 +1,6 @@
 """Compares the clients' answers with a serial execution in timestamp order, at the end of a run.
 
-*Invariants checked* (docs/architecture/14-invariants.md):
+*Invariants checked* (docs/architecture/overview.md#invariants):
 - 3 and 4: a decided transaction has the same outcome everywhere.
 - 5 and 6: results are strictly serializable, including real-time order.
 - 7: acknowledged transactions are committed, and engines match their logs.

@@ -1,6 +1,6 @@
 """Inspects the lock tables of all shard leaders from outside.
 
-*Invariants checked* (docs/architecture/14-invariants.md):
+*Invariants checked* (docs/architecture/overview.md#invariants):
 - 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and X on
   the tables of its spills until they are committed or undone. A schema change is evaluated under X on its new names.
 - 13: an older transaction waits for a younger one-shot request only while that is in flight and is being wounded.

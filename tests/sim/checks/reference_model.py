@@ -1,7 +1,7 @@
 """Keeps the chosen log of each group, and derives the reference state from it with a simple interpreter.
 
 Every entry that a replica applies is compared with this log. A new entry is interpreted and checked against
-docs/architecture/14-invariants.md. The final checks (history.py) use this state as the truth.
+docs/architecture/overview.md#invariants. The final checks (history.py) use this state as the truth.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ A read is repeated at its timestamp through a random gateway, during and after t
 may have changed or restarted. At the end, the read also runs directly on every replica that has applied enough, and on
 a copy of a store like those that lagging replicas receive.
 
-*Invariant checked* (5 in docs/architecture/14-invariants.md): the read returns the same rows, or SnapshotTooOld if the
-horizon has passed it. The order of rows is not compared. A shard refuses a plan while a name that would change it is
-prepared (`may_have_any`), and the gateway then tries again. Such a read must succeed at the end.
+*Invariant checked* (5 in docs/architecture/overview.md#invariants): the read returns the same rows, or SnapshotTooOld
+if the horizon has passed it. The order of rows is not compared. A shard refuses a plan while a name that would change
+it is prepared (`may_have_any`), and the gateway then tries again. Such a read must succeed at the end.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ same time in one cluster.
 
 The answers and the final rows must match a serial execution (serial.py) that respects real-time order.
 
-*Invariants checked*: that serial order, and all that monitor.py checks (docs/architecture/14-invariants.md).
+*Invariants checked*: that serial order, and all that monitor.py checks (docs/architecture/overview.md#invariants).
 *Left out*: crashes and lost messages, which the other profiles cover.
 """
 

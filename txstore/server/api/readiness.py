@@ -1,4 +1,4 @@
-"""Decides for `/readyz` whether clients are served at this host, by going their way (decision 033).
+"""Decides for `/readyz` whether clients are served at this host, by going their way.
 
 A *probe* logs in at a SQL port, and runs a query that needs a current catalog, a shard and the embedded PostgreSQL
 (worker/probes.py). A slow or failed probe alone proves nothing, because the whole cluster may be busy. So a host gives
@@ -7,6 +7,7 @@ does so after ALONE_S of failures.
 
 *Invariant*: a load balancer that keeps asking a host never waits for the store, because it would take a late answer
 for a dead host.
+See docs/architecture/cluster.md#hangs.
 """
 
 import math

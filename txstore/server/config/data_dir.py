@@ -1,8 +1,8 @@
 """Defines the data directory, in which the command `up` keeps a cluster's files (docs/reference/data-directory.md).
 
 If a cluster runs on one machine, its data directory has all its nodes. If it runs on several, each machine is a *host*
-with a data directory for its own nodes (docs/architecture/19-hosts.md). The *initial* nodes are those that the cluster
-was created with; others join later.
+with a data directory for its own nodes (docs/architecture/cluster.md#hosts). The *initial* nodes are those that the
+cluster was created with; others join later.
 
 This module does not import Django, so the settings, `up`, the worker and tests can all use it. If programs start
 separately (containers, services), the environment says where the secrets and the nodes are.

@@ -1,1 +1,1 @@
-"""Runs a cluster on several hosts (docs/how-to/production.md, docs/architecture/19-hosts.md)."""
+"""Runs a cluster on several hosts (docs/how-to/production.md, docs/architecture/cluster.md#hosts)."""

@@ -1,4 +1,4 @@
-"""Keeps the list of hosts, and the settings that they share, in the store (docs/architecture/19-hosts.md).
+"""Keeps the list of hosts, and the settings that they share, in the store (docs/architecture/cluster.md#hosts).
 
 A *host* is a machine with one data directory and one or more nodes, whose numbers are consecutive. `status` is always
 the cluster's status (nodes/reports/status.py).

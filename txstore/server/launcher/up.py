@@ -1,6 +1,7 @@
 """Defines what `make up` starts: the nodes, the web server, the SQL server, the archiver, a Celery worker and beat.
 
-If a cluster runs on several machines, each of them is a *host* (docs/architecture/19-hosts.md), and also runs an agent.
+If a cluster runs on several machines, each of them is a *host* (docs/architecture/cluster.md#hosts), and also runs an
+agent.
 
 This module reads the options from the environment, and refuses wrong ones before anything is changed. supervisor.py
 then runs the programs, and management/commands/up.py puts the two together.

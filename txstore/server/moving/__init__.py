@@ -1,1 +1,1 @@
-"""Moves a database in from a running PostgreSQL, and keeps a way back (docs/architecture/24-moving.md)."""
+"""Moves a database in from a running PostgreSQL, and keeps a way back (docs/architecture/features.md#moves)."""

@@ -1,4 +1,4 @@
-"""Takes a move through its phases (docs/architecture/24-moving.md).
+"""Takes a move through its phases (docs/architecture/features.md#moves).
 
     PREPARING ─ COPYING ─ FOLLOWING ⇄ CUTTING_OVER ─ MOVED ⇄ RETURNING ─ REOPENING ─ RETURNED
         └──────────┴──────────┴─ ABANDONING            └─ FINISHING                      └─ ABANDONING

@@ -46,7 +46,7 @@ _LIST = "SELECT database, part, value FROM txstore_system_host_moves WHERE part 
 
 
 class Phase(StrEnum):
-    """Says how far a move has come. docs/architecture/24-moving.md has the transitions."""
+    """Says how far a move has come. docs/architecture/features.md#moves has the transitions."""
 
     PREPARING = "preparing"  # the publication, the slot and the schema are being made
     COPYING = "copying"

@@ -1,7 +1,7 @@
 """Describes the balancer's view in words, for the commands and the admin.
 
-The balancer decides where replicas and leaders go, and which shards split (docs/architecture/22-balancer.md). Each of
-these steps is a *move*.
+The balancer decides where replicas and leaders go, and which shards split (docs/architecture/cluster.md#balancer). Each
+of these steps is a *move*.
 """
 
 from txstore.protocol.ids import node_name

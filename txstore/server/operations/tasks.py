@@ -1,5 +1,5 @@
 """Passes operators' commands from the web server to the worker, because only the worker has the operators' credential
-(docs/decisions/012-the-web-server-is-no-operator.md).
+(docs/architecture/servers.md#credentials).
 
 A command is a row in Django's database, and the worker receives its id. The worker accepts only the functions in
 COMMANDS, and checks the user's permission itself.

@@ -1,4 +1,4 @@
-"""Lists in-doubt transactions in the admin, and lets operators resolve them (docs/architecture/6-two-phase-commit.md).
+"""Lists in-doubt transactions in the admin, and lets operators resolve them.
 
 A transaction is *in doubt* while a shard has prepared it and does not know the outcome. Resolving fences it: its commit
 group returns the decision, and decides abort if there is none. All staff see the page, but only operators and readers
@@ -6,6 +6,7 @@ of the store see transaction ids.
 
 The page also lists PostgreSQL databases that have not yet committed a decided transaction. That part loads separately,
 because it reads a table whose shards may be down.
+See docs/architecture/transactions.md#in-doubt.
 """
 
 from datetime import timedelta

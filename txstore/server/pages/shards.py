@@ -1,6 +1,6 @@
 """The admin's page Shards, which shows which nodes hold which shards, and the balancer's moves.
 
-All staff see it. Operators give orders there to the balancer (docs/architecture/22-balancer.md).
+All staff see it. Operators give orders there to the balancer (docs/architecture/cluster.md#balancer).
 """
 
 from __future__ import annotations

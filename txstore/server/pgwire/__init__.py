@@ -1,6 +1,6 @@
 """The SQL server takes connections of PostgreSQL's protocol, and relays each to its session in a node.
 
-It does TLS and the log-in, and after that only passes bytes on (docs/architecture/15-postgresql-protocol.md).
+It does TLS and the log-in, and after that only passes bytes on (docs/architecture/servers.md#sql-server).
 
 | module | what it does |
 |---|---|

@@ -1,4 +1,4 @@
-"""Adds up the nodes' totals for pg_stat_statements and pg_stat_database (decision 036).
+"""Adds up the nodes' totals for pg_stat_statements and pg_stat_database (docs/architecture/sql.md#statistics-views).
 
 A node forgets its totals when it restarts, and a sum over the nodes would then fall, which spoils an exporter's rates.
 So this server keeps sums of its own, and adds what each node has counted since its last answer.

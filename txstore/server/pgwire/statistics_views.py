@@ -1,8 +1,9 @@
-"""Collects the rows of pg_stat_activity, pg_locks and pg_blocking_pids from the whole cluster (decision 036).
+"""Collects the rows of pg_stat_activity, pg_locks and pg_blocking_pids from the whole cluster.
 
 The sources are those of the admin: the connections of each SQL server, and the locks that the nodes report.
 
 *Invariant*: the rows have only what the asking role may see, so nothing else reaches its node or its statement.
+See docs/architecture/sql.md#statistics-views.
 """
 
 import asyncio

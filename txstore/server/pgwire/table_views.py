@@ -1,4 +1,4 @@
-"""Collects the figures behind the size functions, pg_class.reltuples and pg_stat_user_tables (decision 036).
+"""Collects the figures behind the size functions, pg_class.reltuples and pg_stat_user_tables.
 
 The sources are those of the admin's page Tables: the sizes that the shards measure, and the nodes' statistics.
 
@@ -9,6 +9,7 @@ Both sets are JSON objects. The key of a table is its oid, and that of an index 
 - `tables` has the columns of pg_stat_all_tables or pg_stat_all_indexes for each.
 
 *Invariant*: a size that some shard has not measured is left out, because a part of the sum would mislead.
+See docs/architecture/sql.md#statistics-views.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
 """Extends Django's backend for SQLite, so that a transaction commits only if the store has taken its shared rows.
 
 *Shared* rows, such as users and tokens, are the same on all hosts (tables.py). The store has the original, and this
-host's SQLite file is a replica of it (docs/architecture/20-shared-state.md).
+host's SQLite file is a replica of it (docs/architecture/servers.md#shared-state).
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
 """Copies the shared rows from the store into this host's SQLite file, and sends this host's changes to the store.
 
 That file is the *replica*. A *head* has the version of each shared table (remote.py), so comparing the replica's head
-with the store's shows which tables are outdated. docs/architecture/20-shared-state.md describes the protocol.
+with the store's shows which tables are outdated. docs/architecture/servers.md#shared-state describes the protocol.
 
 *Invariants*:
 - Once it is filled, the replica has the rows that the store had under the replica's head, plus those of new migrations.

@@ -1,6 +1,6 @@
 """Derives the SQL roles from Django's users and groups, and keeps the nodes' copy of them up to date.
 
-The nodes need that copy to check privileges (docs/decisions/020-postgresql-checks-the-privileges.md). Whoever changes
+The nodes need that copy to check privileges (docs/architecture/sql.md#privileges). Whoever changes
 the users sends it at once. If that fails, the first server that follows the store (follower.py) does it.
 
 *Invariant*: a slow sender cannot undo a later change. It reads the version of the nodes' copy first and the users

@@ -1,1 +1,4 @@
-"""Reverses the changes of one committed transaction (docs/architecture/23-undo.md). Start reading at reversal.py."""
+"""Reverses the changes of one committed transaction. Start reading at reversal.py.
+
+See docs/architecture/features.md#undo.
+"""

@@ -1,7 +1,7 @@
 """Finds out what a transaction has changed, from the store's history or else from the archive.
 
-Its changes are the versions that begin at its commit timestamp (docs/architecture/18-backups.md). Those of cascades and
-triggers are among them. txstore's own tables, temporary tables and sequences are left out.
+Its changes are the versions that begin at its commit timestamp (docs/architecture/features.md#backups). Those of
+cascades and triggers are among them. txstore's own tables, temporary tables and sequences are left out.
 """
 
 from __future__ import annotations

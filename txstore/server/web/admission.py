@@ -2,7 +2,7 @@
 
 A *caller* is a user, or the address of an anonymous client. `CallerCache` says whose a request is. `ConnectionLimiter`
 shares the connections and their memory, `FairQueue` the threads, and `CpuThrottle` the CPU time.
-docs/decisions/010-the-web-server-reads-before-it-takes-a-thread.md has the reasons and the measurements.
+docs/architecture/servers.md#web-server has the reasons.
 
 *Invariant*: this code runs only on the event loop.
 """

@@ -8,7 +8,7 @@ that has lost its answer can *fence* the key: unless the key is bound already, n
 
 *Invariants*: every answer follows a read index that began after the request, or the entry that made the answer true.
 Each fence is timestamped with a fresh oracle timestamp when it is proposed. Fencing a key again renews the timestamp,
-because the new caller relies on the fence from then on. See docs/architecture/6-two-phase-commit.md.
+because the new caller relies on the fence from then on. See docs/architecture/transactions.md#retries.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ Applied entries stay in memory until `flush` writes many of them in one local tr
 *Invariants*: only a commit or a fence takes a key, and it stays taken until the watermark passes its timestamp. Each
 fence renews that timestamp. Reopening the store and applying the later entries gives the same state as never
 restarting. A decision for an unknown id at or below the watermark has no effect. An unacknowledged commit stays in
-memory, and the watermark never passes it. See docs/architecture/6-two-phase-commit.md.
+memory, and the watermark never passes it. See docs/architecture/transactions.md#two-phase-commit.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The first decision for an id counts, and answers all later requests. `commit_ts` is drawn once all votes are in. The
 leader of `c1` issues it itself, and other leaders ask the oracle. A transaction is committed when the commit group's
-leader has applied its DecideTxn. See docs/architecture/6-two-phase-commit.md.
+leader has applied its DecideTxn. See docs/architecture/transactions.md#two-phase-commit.
 
 *Invariants*: an id has at most one decision. A commit is resent until every participant has acknowledged it, and then
 DoneTxns is logged. `commit_ts` is read only from the applied record. The watermark below which decisions are forgotten

@@ -1,4 +1,4 @@
-"""Runs the gateway's side of one attempt to commit a transaction (docs/architecture/6-two-phase-commit.md).
+"""Runs the gateway's side of one attempt to commit a transaction (docs/architecture/transactions.md#two-phase-commit).
 
     EXECUTING ── all votes ──> DECIDING ── Decided ──> DONE
         └── refused, wounded, out of time ───────────> DONE (several shards: commit is never proposed for the id)
@@ -170,9 +170,10 @@ class Attempt:
     A KeyBinding commits under an idempotency key, which needs a coordinator group even for one shard. None commits.
 
     An interactive transaction passes its final step for each shard in `last`, and `read_only` if it never wrote. With
-    `at_anchor`, it commits in one phase on its only shard, which its id names (decision 031). The caller must then
-    confirm Aborted by a fence. A leader that lacks the earlier steps refuses without a log entry, and that does not
-    prove that an earlier copy of the message has not committed.
+    `at_anchor`, it commits in one phase on its only shard, which its id names
+    (docs/architecture/transactions.md#two-phase-commit). The caller must then confirm Aborted by a fence. A leader that
+    lacks the earlier steps refuses without a log entry, and that does not prove that an earlier copy of the message has
+    not committed.
 
     The caller may set two attributes before `start`. With `orders_errors`, a statement that fails on several shards
     gets the error of the first in `parts`, not the first to arrive. `has_all_votes` means that a step has already

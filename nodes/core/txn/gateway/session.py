@@ -1,4 +1,4 @@
-"""Runs the gateway's side of an interactive transaction, step by step (docs/architecture/5-shard-transactions.md).
+"""Runs the gateway's side of an interactive transaction, step by step.
 
     OPEN ── run ──> RUNNING ── all shards respond ──> OPEN
      │                 └── refused, lost, out of time ──> DONE: rolled back on all shards
@@ -12,6 +12,7 @@ A shard's leader keeps the transaction's locks and writes only in memory, and nu
 
 *Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
 After DONE, the session sends no step. It never sends a commit, which is left to its Attempt.
+See docs/architecture/transactions.md#interactive-transactions.
 """
 
 from __future__ import annotations
@@ -322,7 +323,8 @@ class TxnSession:
     @property
     def may_commit_at_anchor(self) -> bool:
         """Returns whether one phase is enough, because the transaction wrote and used only its *anchor*, the shard that
-        its id names (decision 031). After a prepare, the coordinator may have decided to abort.
+        its id names (docs/architecture/transactions.md#two-phase-commit). After a prepare, the coordinator may have
+        decided to abort.
         """
         return list(self.shards) == [ids.anchor_of(self.txn)] and self.may_have_written and not self._needs_two_phases
 

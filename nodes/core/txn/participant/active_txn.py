@@ -1,4 +1,4 @@
-"""Holds the state of a transaction on a shard's leader (docs/architecture/5-shard-transactions.md).
+"""Holds the state of a transaction on a shard's leader (docs/architecture/transactions.md#one-shard).
 
 A prepared transaction moves to the shard's replicated state. *In flight* means TIMESTAMPING, APPENDED or prepared: such
 a transaction may get its commit timestamp at any moment, so snapshot reads wait for it. execution.py drives these

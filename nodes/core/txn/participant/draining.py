@@ -1,4 +1,4 @@
-"""A shard's leader waits until it has no transaction, before a split or a handover (docs/architecture/21-splits.md).
+"""A shard's leader waits until it has no transaction, before a split or a handover.
 
     OPEN ── no long transaction ──> DRAINING ── none is left ──> DRAINED ── `keep_closed` ──> CLOSED
       ^                                │ new ones wait             │ reads wait too              │
@@ -15,6 +15,7 @@ transaction would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
 a sequence, and accepts only reads at timestamps that are already closed.
+See docs/architecture/cluster.md#splits.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ its final entry is applied. Once its entry is proposed, only applying that entry
 started a one-shot request with the finish COMMIT reports its abort only after AbortTxn is applied. The gateway may then
 retry with a new id, so no duplicate of the old Execute may commit later.
 Only the leader that ran an interactive transaction's earlier steps accepts the next one. That state is only in memory,
-so the shard may abort the transaction until it is prepared. See docs/architecture/5-shard-transactions.md.
+so the shard may abort the transaction until it is prepared. See docs/architecture/transactions.md.
 """
 
 from __future__ import annotations
@@ -770,7 +770,7 @@ class StatementRunner:
 
 
 class StepRunner:
-    """A shard's leader runs the steps of interactive transactions (docs/architecture/5-shard-transactions.md).
+    """A shard's leader runs the steps of interactive transactions.
 
         gateway                          shard leader
           │ Execute(KEEP_OPEN, 1) ─────>   locks, evaluates; keeps the images in memory
@@ -780,7 +780,7 @@ class StepRunner:
           │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, like any other participant
           │ <────────────── Voted
           │
-          │ Execute(COMMIT, 3, keep 2) ─>  or, if its anchor is its only shard: oracle, CommitTxn (decision 031)
+          │ Execute(COMMIT, 3, keep 2) ─>  or, if its anchor is its only shard: oracle, CommitTxn
           │ Execute(CONFIRM, 3, keep 2) >  or, if it wrote on no shard: read index, then release the locks
           │ <────────────── Finished
 
@@ -789,8 +789,9 @@ class StepRunner:
     many for memory are spilled to the store between two steps (spilling.py).
 
     A step with the deferred checks of a commit also `prepares`, but only tentatively. If the gateway sends a further
-    step instead of an outcome, UnprepareTxn takes that back first (decision 016). Only the answer to the preparing
-    step is a vote, because the gateway must have seen its rows. So a new leader does not vote from the record.
+    step instead of an outcome, UnprepareTxn takes that back first
+    (docs/architecture/transactions.md#interactive-transactions). Only the answer to the preparing step is a vote,
+    because the gateway must have seen its rows. So a new leader does not vote from the record.
 
     *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
     leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
@@ -818,6 +819,8 @@ class StepRunner:
     fence goes to the gateway first (nodes/gateway/dispatch/rpc.py).
 
     Belongs to one participant, and so to one leadership.
+    See docs/architecture/transactions.md#two-phase-commit.
+    See docs/architecture/transactions.md#interactive-transactions.
     """
 
     def __init__(self, participant: Participant) -> None:

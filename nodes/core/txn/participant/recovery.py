@@ -2,11 +2,12 @@
 
 It first asks the gateway, which may answer "still active" until its deadline. If that is silent or does not know the
 transaction, it asks the commit group, which decides to abort unless it already has a decision. A new leader asks at
-once, because the outcome may have gone to its predecessor and others wait for the locks (decision 005).
+once, because the outcome may have gone to its predecessor and others wait for the locks
+(docs/architecture/transactions.md#in-doubt).
 
 *Invariant*: a prepared participant never decides on its own. Its outcome is the commit group's decision, which the
 gateway may pass on, or an abort from a gateway that will never ask for the commit.
-See docs/architecture/6-two-phase-commit.md.
+See docs/architecture/transactions.md#in-doubt.
 """
 
 from __future__ import annotations

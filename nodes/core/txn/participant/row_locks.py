@@ -1,4 +1,4 @@
-"""Takes the row locks of SELECT … FOR UPDATE and FOR SHARE (docs/architecture/5-shard-transactions.md).
+"""Takes the row locks of SELECT … FOR UPDATE and FOR SHARE (docs/architecture/transactions.md#locks).
 
 NOWAIT and SKIP LOCKED take a row's lock only if it is free, so they neither queue for it nor abort its holder. SKIP
 LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table from being altered. It

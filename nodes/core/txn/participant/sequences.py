@@ -1,4 +1,4 @@
-"""A shard's leader hands out the values of its sequences from durable reservations (docs/architecture/8-sql.md).
+"""A shard's leader hands out the values of its sequences from durable reservations.
 
 A sequence keeps its state in one row of a shard. A *draw* is one request of a gateway for values. The leader advances
 the row in transactions of its own, and from the second draw on takes more values than are needed: a *reservation*.
@@ -8,6 +8,7 @@ and ALTER SEQUENCE know nothing of reservations. A new leader skips the reserved
 *Invariants*: a value is handed out only if the applied row is at or beyond it, and no write-back has begun. While a
 reservation exists, no other transaction holds or requests a lock on its row. So its own transactions wait for no lock,
 and nothing that waits here can be part of a deadlock.
+See docs/architecture/sql.md#gathered-statements.
 """
 
 from __future__ import annotations

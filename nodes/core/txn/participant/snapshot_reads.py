@@ -1,4 +1,4 @@
-"""A shard's leader serves repeatable reads at a timestamp, without locks (docs/architecture/5-shard-transactions.md).
+"""A shard's leader serves repeatable reads at a timestamp, without locks.
 
 A read needs a confirmation that no later leader existed when its `ts` had been drawn. Any of three will do: the epoch
 in the request (`Host.is_confirmed_by`), an earlier confirmation of an equal or later timestamp, or a new quorum round.
@@ -12,6 +12,7 @@ it in flight or finished. A transaction commits above its `min_commit_ts`, so th
 ts. A timestamp is *closed* as of a slot if the log up to that slot contains every commit at or below it. The leader
 closes the minimum of an oracle timestamp and all minimum commit timestamps in flight, as of its applied slot. It
 reports that only after a new quorum round, so no later leader can have a transaction in flight below it.
+See docs/architecture/transactions.md#snapshot-reads.
 """
 
 from __future__ import annotations
@@ -286,7 +287,7 @@ class LocalReader:
 
     *Invariants*: a read uses the table definition that was valid at its timestamp. A read with another definition, or
     below the horizon (`SnapshotTooOld`), is refused, and is never answered with rows missing. See
-    docs/architecture/5-shard-transactions.md.
+    docs/architecture/transactions.md#snapshot-reads.
 
     Each replica has one instance, whether or not it leads.
     """

@@ -1,4 +1,4 @@
-"""A shard's leader spills the row images of a large interactive transaction to the store (decision 013).
+"""A shard's leader spills the row images of a large interactive transaction to the store.
 
 A *row image* describes one changed row, and a *step* is one Execute of the transaction at this shard (execution.py).
 
@@ -7,13 +7,15 @@ the log as `Spill` entries. The store installs them at once, and hides them from
 undoes the newest spill, after a rollback to a savepoint or an abort. A transaction has one such entry in flight at a
 time, so other transactions get their turns in between.
 
-A schema change within a transaction is always spilled, after the images of its tables (decision 018). So all images in
-memory fit the store's definitions, and each spill is undone under the definition with which it was installed. A change
-of privileges locks only definitions (`Change.locked_ids`), so others go on writing its tables, and may spill rows.
+A schema change within a transaction is always spilled, after the images of its tables
+(docs/architecture/sql.md#schema-changes). So all images in memory fit the store's definitions, and each spill is undone
+under the definition with which it was installed. A change of privileges locks only definitions (`Change.locked_ids`),
+so others go on writing its tables, and may spill rows.
 
 *Invariants*: a table with spills stays locked until they are committed or undone, also under a new leader. A step runs,
 and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's timestamp is
 drawn under the table's lock and before the prepare, so it is above all earlier versions and below the commit's.
+See docs/architecture/transactions.md#large-transactions.
 """
 
 from __future__ import annotations

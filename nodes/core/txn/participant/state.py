@@ -1,4 +1,4 @@
-"""Applies a shard's log entries, in the same way on every replica (docs/architecture/5-shard-transactions.md).
+"""Applies a shard's log entries, in the same way on every replica (docs/architecture/transactions.md).
 
 Applied entries stay in memory until `flush` writes them in one local transaction, about once a second. So each page is
 written once for many entries, and most prepared transactions end before they are written. Lookups check memory first. A
@@ -443,7 +443,7 @@ class ShardState:
 
 
 class WriteBuffer:
-    """Buffers the changes that a shard's replica has applied but not yet written to its store (decision 008).
+    """Buffers the changes that a shard's replica has applied but not yet written to its store.
 
     It tells from the locks of the unwritten commits whether a statement needs a flush (`overlaps`). Locks form a tree
     of table, key prefixes and rows (nodes/core/locks.py). A commit that changed the row (7, 1) has put that row into
@@ -455,6 +455,7 @@ class WriteBuffer:
     (nodes/sql/binding.py). A read of a key range also needs a flush if the range is among the `ancestors`.
 
     `prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
+    See docs/architecture/storage.md#buffered-writes.
     """
 
     __slots__ = (

@@ -1,7 +1,7 @@
 """A shard's state machine connects its replicated state with the parts that run on its leader.
 
 *Invariants*: a leader serves only after an entry of its own epoch is applied (`become_leader`). It reports a
-transaction's outcome only after the entry with that outcome is applied. See docs/architecture/5-shard-transactions.md.
+transaction's outcome only after the entry with that outcome is applied. See docs/architecture/transactions.md.
 """
 
 from __future__ import annotations
@@ -313,7 +313,8 @@ class Shard:
         elif isinstance(entry, AbortTxn):
             leadership.participant.on_aborted(entry)
             self._answer_fences(leadership, entry.txn)
-        # A transaction can still be prepared after an AbortTxn, which a fence logs at its anchor (decision 031).
+        # A transaction can still be prepared after an AbortTxn, which a fence logs at its anchor
+        # (docs/architecture/transactions.md#two-phase-commit).
         if isinstance(entry, EndTxn | CommitTxn | AbortTxn | UnprepareTxn) and entry.txn not in self.state.prepared:
             leadership.snapshots.on_ended(entry.txn)
 
@@ -409,7 +410,7 @@ class GarbageCollector:
 
     `txn_horizon` trails the oracle by the retention of ids, `outcome_horizon` by that of outcomes, and `horizon` by
     that of history. Heartbeats hold all three back, and the first two never pass an id that is in flight here. See
-    docs/architecture/4-engine.md.
+    docs/architecture/storage.md#garbage-collection.
 
     *Invariants*: records are deleted only below a watermark, and unknown ids below `txn_horizon` are refused. So every
     duplicate of a message meets a record or a refusal. Retention is measured in elapsed ticks (retention.py), so clock

@@ -1,4 +1,4 @@
-"""A replica tells a waiting gateway when a table has changed (docs/architecture/17-change-feeds.md).
+"""A replica tells a waiting gateway when a table has changed (docs/architecture/features.md#change-feeds).
 
 An answer is only a hint to read the feed now. A lost or needless one costs time, but never a change.
 """

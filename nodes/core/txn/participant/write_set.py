@@ -3,7 +3,7 @@
 A *step* is one Execute of the transaction at this shard, and an *image* describes one changed row (`Image`).
 The store does not have these rows, so a step's evaluation first installs the earlier images. It needs only those that
 its planned locks name, and going back to a savepoint touches only the rows that have changed since. So the cost of a
-step by key does not grow with the steps before it (docs/architecture/5-shard-transactions.md).
+step by key does not grow with the steps before it (docs/architecture/transactions.md#interactive-transactions).
 
 *Invariants*: a key has at most one image, and no image changes its key. So images can be installed in any order.
 A fragment uses no row of a table outside of its planned locks, unless it has only intention locks there. It then gets

@@ -1,4 +1,4 @@
-"""Carries out schema changes (docs/architecture/8-sql.md). nodes/sql/ddl/ plans them.
+"""Carries out schema changes (docs/architecture/sql.md#schema-changes). nodes/sql/ddl/ plans them.
 
 Every change belongs to a transaction. Outside a block, that is a transaction of one statement.
 

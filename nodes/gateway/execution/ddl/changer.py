@@ -1,4 +1,4 @@
-"""Makes one schema change within a transaction (decision 018).
+"""Makes one schema change within a transaction (docs/architecture/sql.md#schema-changes).
 
     plan ── reserve versions ── lock entries and names ── backfills ── spill on the user shards
 

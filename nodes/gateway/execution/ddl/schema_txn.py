@@ -1,4 +1,4 @@
-"""Keeps the schema changes of one transaction, and publishes them at its commit (decision 018).
+"""Keeps the schema changes of one transaction, and publishes them at its commit.
 
 A change is *spilled*: the user shards put it into their stores before the commit, as they do with the writes of a large
 transaction. Savepoints and aborts undo these spills like those of rows. The transaction plans its later statements in a
@@ -6,6 +6,7 @@ transaction. Savepoints and aborts undo these spills like those of rows. The tra
 
 Ids and versions come from a range that a transaction of its own has reserved on `s0`. So they are never used twice, and
 `s0` is locked only for moments.
+See docs/architecture/sql.md#schema-changes.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A statement runs in the embedded PostgreSQL, which cannot take these locks. So the statement stops at the first lock
 that its session does not have, and is undone. The session *reserves* that lock, which means that it takes it without
 counting a call, and runs the statement again. Only the calls of the last run count, and a reserved lock that this has
-not used is released (docs/decisions/023-the-session-travels-with-the-statement.md).
+not used is released (docs/architecture/sql.md#effects).
 
 A named lock is a lease, which the session renews in the background, and can lose. So a write is *fenced*: it commits
 only on the condition that the leases still hold.

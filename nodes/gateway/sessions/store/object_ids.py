@@ -1,4 +1,4 @@
-"""Notices that the object ids (oids) have changed during a snapshot (docs/architecture/15-postgresql-protocol.md).
+"""Notices that the object ids (oids) have changed during a snapshot (docs/architecture/sql.md#sessions).
 
 Several sessions of a user read the catalogs in one database of the embedded PostgreSQL. If they need different
 definitions of a table, it is created again under a new id. A tool such as pg_dump would then silently find nothing

@@ -479,7 +479,10 @@ class SessionRunner:
         await self._transactions.reserve_lock(request)
 
     async def _add_cluster_rows(self, statement: Statement, wanted: RowSet) -> None:
-        """Gives a statement the rows of a statistics view that the session's role may see (decision 036)."""
+        """Gives a statement the rows of a statistics view that the session's role may see.
+
+        See docs/architecture/sql.md#statistics-views.
+        """
         await self._transactions.current_catalog()  # a membership may just have been revoked
         roles = self._gateway.statements.authorizer.visible_roles(self._user.account.id, self._settings.context)
         interrupts = self._transactions.interrupts

@@ -1,7 +1,8 @@
-"""Gives a session its temporary schema, which the first statement that needs it creates (decision 023).
+"""Gives a session its temporary schema, which the first statement that needs it creates.
 
 A temporary table is an ordinary table in a schema with a random name. The session holds a named lock for that schema.
 The nodes drop each such schema whose lock is free, so nothing stays behind if the session's node dies.
+See docs/architecture/sql.md#effects.
 """
 
 from __future__ import annotations

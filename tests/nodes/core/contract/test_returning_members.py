@@ -1,4 +1,7 @@
-"""A former member may return to its group, because its tombstone keeps its promises (decision 026)."""
+"""A former member may return to its group, because its tombstone keeps its promises.
+
+See docs/architecture/cluster.md#members.
+"""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Nothing happens until the test ticks, drains, syncs or delivers. Every message and record is encoded and decoded.
 
-`Invariants` checks every step of every test (docs/architecture/14-invariants.md).
+`Invariants` checks every step of every test (docs/architecture/overview.md#invariants).
 The checker watches a `Cluster` from outside, so it knows all delivered entries, all past leaders and all disks.
 """
 

@@ -1,4 +1,4 @@
-"""Tests how a commit group binds, fences and expires idempotency keys (docs/architecture/6-two-phase-commit.md).
+"""Tests how a commit group binds, fences and expires idempotency keys (docs/architecture/transactions.md#retries).
 
 Each rule prevents a failing schedule that the model of keys has found.
 """

@@ -1,4 +1,7 @@
-"""A large interactive transaction spills its images to the store, and commits or undoes them (decision 013)."""
+"""A large interactive transaction spills its images to the store, and commits or undoes them.
+
+See docs/architecture/transactions.md#large-transactions.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
--- After a run with over 1,000 reports, the next one tries to do without them (decision 021).
+-- After a run with over 1,000 reports, the next one tries to do without them
+-- (docs/architecture/sql.md#functions-and-triggers).
 CREATE TABLE items (id SERIAL PRIMARY KEY, n INT)
 CREATE TABLE audit (id SERIAL PRIMARY KEY, n INT)
 CREATE TABLE rates (n INT PRIMARY KEY, rate INT)
