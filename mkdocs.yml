@@ -57,7 +57,6 @@ nav:
       - examples/analytics/README.md
   - How-to guides:
       - Build an application:
-          - how-to/install.md
           - how-to/connecting.md
           - how-to/django.md
           - how-to/databases.md
@@ -70,25 +69,15 @@ nav:
           - how-to/services.md
           - how-to/mapreduce.md
       - Run a cluster:
-          - how-to/production.md
-          - how-to/deploying.md
-          - how-to/docker.md
+          - how-to/install.md
           - how-to/access.md
-          - how-to/privileges.md
-          - how-to/certificates.md
           - how-to/cluster.md
-          - how-to/growing.md
           - how-to/backups.md
           - how-to/lost-majority.md
           - how-to/upgrading.md
       - Find and fix problems:
           - how-to/troubleshooting.md
-          - how-to/alerts.md
-          - how-to/workload.md
-          - how-to/monitoring-tools.md
-          - how-to/tracing.md
-          - how-to/invariants.md
-          - how-to/self-check.md
+          - how-to/observability.md
       - Contribute:
           - how-to/development.md
   - Reference:
@@ -111,10 +100,7 @@ nav:
   - Explanation:
       - explanation/security.md
       - explanation/benchmarks.md
-      - explanation/capacity.md
       - explanation/applications.md
-      - explanation/failover.md
-      - explanation/history.md
       - Architecture:
           - architecture/overview.md
           - architecture/replication.md

@@ -1,4 +1,4 @@
-"""Makes days on which the learned baselines can be measured (docs/explanation/history.md).
+"""Makes days on which the learned baselines can be measured (docs/how-to/observability.md).
 
     python -m benchmarks.days synthetic
     python -m benchmarks.days record FOLDER [--days 4] [--minutes 28]

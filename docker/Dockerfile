@@ -1,4 +1,4 @@
-# All programs of txstore share this image, and a container's command selects one (docs/how-to/docker.md).
+# All programs of txstore share this image, and a container's command selects one (docs/how-to/install.md).
 FROM docker.io/library/python:3.14-slim-bookworm AS base
 
 # This stage keeps the compiler out of the image.

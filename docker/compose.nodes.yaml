@@ -2,7 +2,7 @@
 #
 #   docker compose -f docker/compose.yaml -f docker/compose.nodes.yaml up --detach
 #
-# These programs need a credential (docs/how-to/docker.md).
+# These programs need a credential (docs/how-to/install.md).
 services:
   n1:
     ports: ["127.0.0.1:${TXSTORE_NODE_PORT_1:-7101}:7101"]

@@ -4,7 +4,7 @@
 #   docker compose -f docker/compose.yaml build
 #   docker compose -f docker/compose.yaml up --detach
 #
-# See docs/how-to/docker.md. tests/e2e/containers/ runs this file.
+# See docs/how-to/install.md. tests/e2e/containers/ runs this file.
 name: txstore
 
 x-program: &program

@@ -1,1 +1,1 @@
-"""Measures how the work of the busiest node falls as a cluster grows (docs/explanation/capacity.md)."""
+"""Measures how the work of the busiest node falls as a cluster grows (docs/explanation/benchmarks.md)."""

@@ -1,4 +1,4 @@
-"""Prints the tables of docs/explanation/capacity.md, in Markdown."""
+"""Prints the work of the busiest node as Markdown tables (docs/explanation/benchmarks.md#capacity)."""
 
 from __future__ import annotations
 

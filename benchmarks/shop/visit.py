@@ -2,7 +2,7 @@
 
     python -m benchmarks.shop.visit postgresql://admin@127.0.0.1:5433/txstore [--plant all]
 
-The shop is healthy unless `--plant` adds problems, each of which should get advice (docs/how-to/workload.md).
+The shop is healthy unless `--plant` adds problems, each of which should get advice (docs/how-to/observability.md).
 """
 
 from __future__ import annotations

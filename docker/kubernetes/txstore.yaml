@@ -1,4 +1,4 @@
-# Runs three hosts as a StatefulSet (docs/how-to/production.md). Build the image from docker/Dockerfile.
+# Runs three hosts as a StatefulSet (docs/how-to/install.md). Build the image from docker/Dockerfile.
 apiVersion: v1
 kind: Service
 metadata:

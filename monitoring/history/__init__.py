@@ -1,1 +1,1 @@
-"""The history of the essential metrics, its charts, and the baselines learned from it (docs/explanation/history.md)."""
+"""The history of the essential metrics, its charts, and its learned baselines (docs/how-to/observability.md)."""

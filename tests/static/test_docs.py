@@ -76,7 +76,7 @@ def test_the_documented_thresholds_match_the_defaults_of_the_checks() -> None:
 
 
 def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
-    section = (DOCS / "how-to/self-check.md").read_text()
+    section = (DOCS / "how-to/observability.md").read_text()
     rows = re.findall(r"^\| ([\w, -]+) \|", section, re.MULTILINE)
     named = {name for row in rows for name in row.split(", ")}
     assert set(WORKLOADS) | set(MEANINGS) <= named
@@ -85,7 +85,7 @@ def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
 def test_each_variable_of_the_web_server_has_its_row() -> None:
     code = (DOCS.parent / "txstore" / "server" / "config" / "environment.py").read_text()
     variables = set(re.findall(r'environment\.get\("(\w+)"\)', code))
-    pages = ("reference/configuration.md", "reference/limits.md", "how-to/deploying.md")
+    pages = ("reference/configuration.md", "reference/limits.md", "how-to/install.md")
     text = "".join((DOCS / page).read_text() for page in pages)
     rows = set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
     assert variables

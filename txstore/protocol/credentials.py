@@ -1,4 +1,4 @@
-"""Reads the credentials with which nodes and clients prove who they are in mutual TLS (docs/how-to/certificates.md).
+"""Reads the credentials with which nodes and clients prove who they are in mutual TLS (docs/how-to/access.md).
 
 A credential is a PEM bundle: a private key, its certificate, and the certificates of the authorities that it trusts.
 The certificate's subject names the role in an organizational unit (OU). A file is checked at each use, so a renewal

@@ -1,4 +1,4 @@
-"""Logs in to the admin through nginx with TLS, configured as docs/how-to/deploying.md says."""
+"""Logs in to the admin through nginx with TLS, configured as docs/how-to/install.md says."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CERTIFICATE = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -ke
 @contextmanager
 def nginx(folder: Path, port: int, upstream: str, sets_headers: bool) -> Iterator[None]:
     subprocess.run(CERTIFICATE.split(), cwd=folder, check=True, capture_output=True)
-    (server,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/how-to/deploying.md").read_text(), re.S)
+    (server,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/how-to/install.md").read_text(), re.S)
     server = server.replace("443", f"{HOST}:{port}").replace("127.0.0.1:8000", upstream)
     server = server.replace("/etc/ssl/txstore", str(folder))
     if not sets_headers:

@@ -1,1 +1,1 @@
-"""Builds the image, and runs docker/compose.yaml with Docker Compose on podman (docs/how-to/docker.md)."""
+"""Builds the image, and runs docker/compose.yaml with Docker Compose on podman (docs/how-to/install.md)."""

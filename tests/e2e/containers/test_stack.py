@@ -1,4 +1,4 @@
-"""Uses the containers as docs/how-to/docker.md describes."""
+"""Uses the containers as docs/how-to/install.md describes."""
 
 from __future__ import annotations
 

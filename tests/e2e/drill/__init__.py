@@ -1,1 +1,1 @@
-"""`make drill` causes six faults under load, and measures what reports each one first (docs/how-to/alerts.md)."""
+"""`make drill` causes six faults under load, and measures what reports each first (docs/how-to/observability.md)."""

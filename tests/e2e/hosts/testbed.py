@@ -1,4 +1,4 @@
-"""Follows docs/how-to/production.md on three machines. Every command that sets something up comes from that page."""
+"""Follows docs/how-to/install.md on three machines. Every command that sets something up comes from that page."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.docs import DOCS, EXAMPLE, examples
 from tests.support.waiting import eventually
 from tests.support.webhook import WebhookReceiver
 
-GUIDE = DOCS / "how-to/production.md"
+GUIDE = DOCS / "how-to/install.md"
 
 
 class Guide:
@@ -122,7 +122,8 @@ class Testbed:
     def connect(self) -> None:
         self.start_balancer()
         assert '"item"' in self.on_client(self.guide("Connecting", 1))
-        exec(examples(GUIDE, "python")[0][0], names := {"os": os})
+        (settings,) = (code for code, _ in examples(GUIDE, "python") if code.startswith("DATABASES"))
+        exec(settings, names := {"os": os})
         self.clients = Clients(names["DATABASES"])
 
     def on_client(self, script: str) -> str:

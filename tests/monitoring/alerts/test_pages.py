@@ -131,7 +131,8 @@ def test_the_generated_files_are_current():
 
 def test_the_catalog_names_real_checks_and_pages_and_is_documented():
     pairs = {(rule.cause, symptom) for rule in INHIBITIONS for symptom in rule.symptoms}
-    rows = re.findall(r"^\| `(\w+)` \| (.*)", (ROOT / "docs/how-to/alerts.md").read_text(), re.MULTILINE)
+    section, _, _ = (ROOT / "docs/how-to/observability.md").read_text().partition("### Receivers")
+    rows = re.findall(r"^\| `(\w+)` \| (.*)", section, re.MULTILINE)
     assert pairs == {(cause, symptom) for cause, text in rows for symptom in re.findall(r"`(\w+)`", text)}
     assert set(EVIDENCE).union(*pairs) <= set(TITLES)
     assert all(resolve(path.partition("?")[0]).url_name for path in EVIDENCE.values())

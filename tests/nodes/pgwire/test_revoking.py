@@ -1,4 +1,4 @@
-"""No open transaction keeps a role's access from being taken away (docs/how-to/privileges.md)."""
+"""No open transaction keeps a role's access from being taken away (docs/how-to/access.md)."""
 
 from __future__ import annotations
 

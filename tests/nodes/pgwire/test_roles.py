@@ -128,7 +128,7 @@ def test_the_guide_runs_and_its_dump_restores_owners_and_privileges(server: SqlS
         return done.stdout
 
     listings = "\n\\du\n\\drg\n\\dn+ oven\n\\dt oven.*\n\\dp oven.*\n\\ddp oven\n"
-    run("psql", stdin="".join(code for code, _ in examples(ROOT / "docs/how-to/privileges.md", "sql")))
+    run("psql", stdin="".join(code for code, _ in examples(ROOT / "docs/how-to/access.md", "sql")))
     before = run("psql", stdin=listings)
     script = run("pg_dump", "--schema=oven")
     run("psql", stdin=f"SET client_min_messages = error; DROP SCHEMA oven CASCADE;\n{script}")

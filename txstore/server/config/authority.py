@@ -1,4 +1,4 @@
-"""Implements the cluster's certificate authority (docs/how-to/certificates.md). It uses PEM texts, and no files.
+"""Implements the cluster's certificate authority (docs/how-to/access.md). It uses PEM texts, and no files.
 
 An authority's text has its key and its certificate. The certificates above it may follow, and those of other
 authorities that are trusted during a replacement. A *bundle* is the text that a holder gets: its key, its certificate,

@@ -1,1 +1,1 @@
-"""Runs a cluster on several hosts (docs/how-to/production.md, docs/architecture/cluster.md#hosts)."""
+"""Runs a cluster on several hosts (docs/how-to/install.md, docs/architecture/cluster.md#hosts)."""

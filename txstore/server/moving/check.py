@@ -328,7 +328,7 @@ def _estimate_disks(cluster: Cluster, report: CheckReport) -> None:
     ]
     if short:
         problem = f"The copy will probably not fit on the nodes' disks: {listed(short)}."
-        report.obstacles.append(Finding(problem, "Enlarge the disks, or add hosts (docs/how-to/growing.md)."))
+        report.obstacles.append(Finding(problem, "Enlarge the disks, or add hosts (docs/how-to/cluster.md)."))
 
 
 def _wrapped(text: str, first_indent: str, indent: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Exports traces with OpenTelemetry (docs/how-to/tracing.md).
+"""Exports traces with OpenTelemetry (docs/how-to/observability.md).
 
 The web server exports all spans, so the nodes need no SDK or settings. `traceparent` is the header by which W3C Trace
 Context passes a trace from one program to the next.

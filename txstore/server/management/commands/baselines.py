@@ -1,4 +1,4 @@
-"""`manage.py baselines` measures the learned baselines on the recorded history (docs/explanation/history.md)."""
+"""`manage.py baselines` measures the learned baselines on the recorded history (docs/how-to/observability.md)."""
 
 from collections import defaultdict
 from typing import Any
