@@ -25,7 +25,7 @@ HOSTS_PACKAGES := iproute2 nftables tcpdump e2fsprogs
 .PHONY: grow move hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps \
-	test-system test-tools bench-packages long-packages pins docs site
+	test-system test-tools bench-packages long-packages pins docs site reference
 
 help:
 	@echo "make up          start a cluster with its servers; Ctrl-C stops them"
@@ -61,6 +61,9 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 	@rm -rf $(@D)
 	@$(PYTHON) -m pip install --quiet --disable-pip-version-check --use-pep517 --no-deps --target $(@D) -r $<
 	@touch $@
+
+reference: venv
+	@$(PYTHON) -m docs.generate
 
 # The site's generator is large, so it gets an environment of its own, which no other target needs.
 DOCS_VENV := build/docs-venv

@@ -20,6 +20,7 @@ _NAMES_OF_0_4_0 = {"spill_rows": "gather_rows"}  # a configuration may still use
 class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Holds the limits and times of one node, with their defaults. Times are in milliseconds.
 
+    The comments become their descriptions in the reference.
     The constructor raises ValueError for a value that is out of range.
     """
 
@@ -31,7 +32,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     interactive_idle_ms: int = 30_000  # an interactive transaction is rolled back after this much idle time
     watermark_every_ms: int = 10_000  # a group advances its watermarks at most this often
     compact_entries: int = 5_000  # a log is compacted when it holds this many applied entries
-    compact_bytes: int = 4 << 20  # or when they take this many bytes
+    compact_bytes: int = 4 << 20  # a log is also compacted when its applied entries take this many bytes
     kept_entries: int = 1_000  # compaction keeps this many entries for replicas that lag a little
     light_bytes: int = 50_000  # a smaller log is copied to the journal's end, so that old segments can be deleted
     segment_bytes: int = 4 << 20  # the size of a journal segment

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from monitoring.checks.rules import CHECKS
 from monitoring.export import grafana, prometheus
-from nodes.metrics.definitions import SECTIONS
 
 ROOT = Path(__file__).resolve().parents[2]
 MARK = "`python -m monitoring.export` generates the rest of this file.\n"
@@ -18,7 +17,6 @@ def files() -> dict[Path, str]:
     A dashboard is generated as a whole. In the other files, what stands above MARK is written by hand.
     """
     tails = {
-        ROOT / "docs/reference/metrics.md": _reference(),
         ROOT / "docker/prometheus/rules.yml": prometheus.rules(check() for check in CHECKS.values()),
         ROOT / "docker/alertmanager/alertmanager.yml": prometheus.inhibit_rules(),
     }
@@ -26,17 +24,6 @@ def files() -> dict[Path, str]:
     for title in grafana.DASHBOARDS:
         texts[ROOT / f"docker/grafana/dashboards/{grafana.slug(title)}.json"] = grafana.dashboard(title)
     return texts
-
-
-def _reference() -> str:
-    """Returns the tables of docs/reference/metrics.md, in Markdown."""
-    lines = []
-    for title, metrics in SECTIONS.items():
-        lines += ["", f"## {title}", "", "| metric | type | labels | meaning and use |", "|---|---|---|---|"]
-        for metric in metrics:
-            kind = f"{metric.kind}, **essential**" if metric.is_essential else metric.kind
-            lines.append(f"| `{metric.name}` | {kind} | {', '.join(metric.labels)} | {metric.help} |")
-    return "\n".join(lines) + "\n"
 
 
 if __name__ == "__main__":

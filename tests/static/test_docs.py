@@ -5,16 +5,18 @@ from __future__ import annotations
 import re
 
 import txstore
-from monitoring.checks.rules import CHECKS, TITLES
+from docs import generate
+from monitoring.checks.rules import TITLES
 from monitoring.selfcheck.checker.anomalies import MEANINGS
 from monitoring.selfcheck.run import WORKLOADS
-from nodes.core import limits, trace_events
+from nodes.core import limits
 from nodes.gateway import gateway
 from nodes.recorders.activity import EventKind
 from nodes.storage.sqlite import connection
 from tests.support.lint import ROOT, source_files
 from txstore import errors
 from txstore.errors import StoreError
+from txstore.problems import PROBLEM_TYPES
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 DOCS = ROOT / "docs"
@@ -33,28 +35,26 @@ def store_error_classes() -> list[type[StoreError]]:
     return [cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, StoreError)]
 
 
-def test_each_error_code_of_the_store_has_its_heading() -> None:
-    assert {cls.code for cls in store_error_classes()} <= headings("reference/errors.md")
+def test_the_generated_parts_of_the_reference_are_current() -> None:
+    assert [page.name for page, text in generate.pages().items() if page.read_text() != text] == [], "make reference"
+
+
+def test_each_generated_part_stands_on_one_page() -> None:
+    marks = [name for text in generate.pages().values() for _, name in generate.MARKED_BLOCK.findall(text)]
+    assert sorted(marks) == sorted(generate.blocks())
+
+
+def test_each_error_of_the_store_has_its_documented_status() -> None:
+    assert [cls for cls in store_error_classes() if PROBLEM_TYPES[cls.code].status != cls.status] == []
 
 
 def test_the_error_headings_match_the_codes_of_the_api() -> None:
-    from txstore.problems import PROBLEM_TYPES
-
     assert set(PROBLEM_TYPES) == headings("reference/errors.md")
 
 
-def test_each_transaction_step_and_each_kind_of_change_is_documented() -> None:
-    rows = set(re.findall(r"^\| `([a-z ]+)` \|", (DOCS / "reference/admin.md").read_text(), re.MULTILINE))
-    assert set(trace_events.DETAILS) == rows
-    kinds = set(EventKind)
-    (documented,) = re.findall(r"Kinds: (.*?) \|", (DOCS / "reference/status.md").read_text())
-    assert set(re.findall(r"`([a-z ]+)`", documented)) == kinds
-
-
-def test_the_error_table_has_the_status_and_class_of_each_error() -> None:
-    text = (DOCS / "reference/errors.md").read_text()
-    for cls in store_error_classes():
-        assert f"| [{cls.code}](#{cls.code}) | {cls.status} | `{cls.__name__}` |" in text
+def test_each_kind_of_change_is_documented() -> None:
+    (documented,) = re.findall(r"Kinds: (.*?)\.", (DOCS / "reference/status.md").read_text(), re.DOTALL)
+    assert set(re.findall(r"`([a-z ]+)`", documented)) == set(EventKind)
 
 
 def sections(document: str) -> dict[str, str]:
@@ -64,15 +64,9 @@ def sections(document: str) -> dict[str, str]:
 
 
 def test_the_monitoring_headings_match_the_checks() -> None:
-    assert set(sections("reference/monitoring.md")) == set(TITLES)
-
-
-def test_the_documented_thresholds_match_the_defaults_of_the_checks() -> None:
-    for name, text in sections("reference/monitoring.md").items():
-        rows = dict(re.findall(r"^\| `(\w+)` \| ([\d.]+) \|", text, re.MULTILINE))
-        thresholds = CHECKS[name]().thresholds() if name in CHECKS else {}
-        assert rows == {threshold: f"{default:g}" for threshold, default in thresholds.items()}, name
-        assert "What to do:" in text, name
+    documented = sections("reference/monitoring.md")
+    assert set(documented) == set(TITLES)
+    assert [name for name, text in documented.items() if f"<!-- generated {name} -->" not in text] == []
 
 
 def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
@@ -151,12 +145,12 @@ def test_the_documented_limits_match_the_code() -> None:
     from txstore.server.api.endpoints import tokens
 
     bounds = {
-        ("reference/errors.md", r"the body \(([\d,]+) MiB\)"): settings.MAX_BODY_BYTES >> 20,
-        ("reference/errors.md", r"the statements of a request \(([\d,]+)\)"): gateway.MAX_STATEMENTS,
+        ("reference/limits.md", r"body of a request \| ([\d,]+) MiB"): settings.MAX_BODY_BYTES >> 20,
+        ("reference/limits.md", r"statements of a request \| ([\d,]+)"): gateway.MAX_STATEMENTS,
         ("reference/limits.md", r"takes several \| ([\d,]+) /"): limits.MAX_IMAGES,
         ("reference/limits.md", r"is gathered instead \| ([\d,]+) /"): connection.RESULT_ROWS,
-        ("reference/errors.md", r"result in one reply \(([\d,]+) MiB\)"): limits.MAX_BYTES >> 20,
-        ("reference/errors.md", r"the tokens of a user \(([\d,]+)\)"): tokens.MAX_TOKENS,
+        ("reference/limits.md", r"result in one reply \| ([\d,]+) MiB"): limits.MAX_BYTES >> 20,
+        ("reference/limits.md", r"tokens of a user \| ([\d,]+)"): tokens.MAX_TOKENS,
         ("reference/sql.md", r"\| a row \| ([\d,]+) MiB"): MAX_ROW_BYTES >> 20,
         ("reference/sql.md", r"all different texts of a request \| ([\d,]+)"): gateway.MAX_TEXT,
         ("reference/sql.md", r"the Python client \| ([\d,]+) MiB"): connection.RESULT_BYTES >> 20,

@@ -17,7 +17,7 @@ import pytest
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.waiting import TIMEOUT_S
-from txstore.client import Cluster, Transaction, aio
+from txstore.client import Cluster, aio
 from txstore.server import store
 from txstore.server.config.data_dir import DataDir
 
@@ -75,21 +75,8 @@ def test_an_example_goes_on_while_a_node_is_killed(docs_cluster: LocalCluster) -
     docs_cluster.wait_ready(caught_up=True)
 
 
-def test_the_reference_names_every_call_and_option() -> None:
-    text = (DOCS / "reference/client.md").read_text()
+def test_the_async_client_has_the_documented_calls_of_the_blocking_one() -> None:
     calls = {name for name, call in vars(Cluster).items() if inspect.isfunction(call) and not name.startswith("_")}
-    listed = {
-        name: re.findall(r"(?:^|, )\**(\w+)", each) for name, each in re.findall(r"^\| `(\w+)\((.*?)\)`", text, re.M)
-    }
-    assert listed == {name: [*inspect.signature(getattr(Cluster, name)).parameters][1:] for name in calls}
-    txn_calls = dict(re.findall(r"^\| `txn\.(\w+)\((.*?)\)`", text, re.M))
-    assert {name: re.findall(r"(?:^|, )(\w+)", each) for name, each in txn_calls.items()} == {
-        name: [*inspect.signature(call).parameters][1:]
-        for name, call in vars(Transaction).items()
-        if inspect.isfunction(call) and not name.startswith("_")
-    }
-    options = set(inspect.signature(Cluster.connect).parameters) - {"env"}
-    assert options <= set(re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE))
     for name in calls:
         assert inspect.signature(getattr(Cluster, name)).parameters.keys() == (
             inspect.signature(getattr(aio.AsyncCluster, name)).parameters.keys()

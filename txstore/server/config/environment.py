@@ -259,18 +259,18 @@ MAX_WEB_LIMIT = 1_000_000
 class WebLimits:
     """Holds the limits of the web server. Each has a variable, such as `TXSTORE_WEB_THREADS` for `threads`.
 
-    docs/reference/configuration.md describes them in full.
+    The comments become their descriptions in docs/reference/limits.md.
     """
 
-    threads: int = 64  # for the API requests of all users
-    threads_per_user: int = 16
-    queue_per_user: int = 128  # requests that may wait for a thread
+    threads: int = 64  # threads for the API requests of all users; half are reserved for users who have none running
+    threads_per_user: int = 16  # the most threads that one user gets
+    queue_per_user: int = 128  # requests of one user that may wait for a thread
     queue_s: int = 5  # how long a request may wait for a thread
-    request_s: int = 75  # from a request's last byte to its response
-    read_s: int = 5  # for a caller to send a request, or to read a response
+    request_s: int = 75  # the time from a request's last byte to its response, after which it is cancelled
+    read_s: int = 5  # the time to send a request or to read a response, which is extended at 64 KiB a second
     idle_s: int = 60  # how long a user's idle connection stays open
-    connections: int = 4096
-    buffer_mb: int = 256  # for incoming bodies and unread responses
+    connections: int = 4096  # the most open connections; above that, an idle one is closed
+    buffer_mb: int = 256  # memory for incoming bodies and unread responses
 
 
 def web_limits(environment: Mapping[str, str]) -> WebLimits:

@@ -26,6 +26,7 @@ INDEX = "README"
 SECTIONS = ("tutorials", "how-to", "reference", "explanation")
 MEDIA_TYPES = {".png": "image/png", ".py": "text/plain; charset=utf-8"}
 MARKDOWN = MarkdownIt("commonmark", {"html": False}).enable("table")
+COMMENT = re.compile(r"^<!--.*-->$", re.MULTILINE)  # Without HTML, the parser would show these lines as text.
 
 
 class Heading(NamedTuple):
@@ -71,7 +72,7 @@ def files() -> dict[str, str]:
 @once
 def read(file: str) -> RenderedPage:
     """Renders one file of `docs/`."""
-    tokens = MARKDOWN.parse((DOCS / file).read_text())
+    tokens = MARKDOWN.parse(COMMENT.sub("", (DOCS / file).read_text()))
     headings: list[Heading] = []
     for opening, inline in pairwise(tokens):
         if opening.type == "heading_open":

@@ -36,6 +36,12 @@ def test_the_runbook_link_of_each_check_leads_to_its_heading(client: Any) -> Non
     assert set(TITLES) <= set(re.findall(r'<h3 id="(\w+)"', page_html(client, "/docs/monitoring")))
 
 
+def test_the_marks_of_generated_parts_are_not_shown(client: Any) -> None:
+    html = page_html(client, "/docs/monitoring")
+    assert "What to do:" in html
+    assert "generated node_answers" not in html
+
+
 def test_a_page_is_also_served_without_its_section(client: Any) -> None:
     for address in PAGES:
         section, _, name = address.removeprefix("/docs/").partition("/")

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
-from dataclasses import fields
 from pathlib import Path
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from tests.support.lint import ROOT
 from tests.support.tiers import long
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S
@@ -104,13 +101,6 @@ def test_an_unset_limit_has_its_default() -> None:
 def test_a_limit_must_be_a_positive_integer(text: str) -> None:
     with pytest.raises(ImproperlyConfigured, match="TXSTORE_WEB_QUEUE_S is a whole number"):
         web_limits({"TXSTORE_WEB_QUEUE_S": text})
-
-
-def test_each_limit_has_its_row_with_its_default() -> None:
-    rows = dict(
-        re.findall(r"^\| `(TXSTORE_WEB_\w+)` \| (\d+) \|", (ROOT / "docs/reference/limits.md").read_text(), re.M)
-    )
-    assert rows == {f"TXSTORE_WEB_{field.name.upper()}": str(field.default) for field in fields(WebLimits)}
 
 
 @pytest.mark.parametrize("name", SECRET_VARIABLES)
