@@ -1,4 +1,4 @@
-"""Turns the replicas of all survivors into one whole cluster, as of one timestamp (decisions 017 and 034).
+"""Turns the replicas of all survivors into one whole cluster, as of one timestamp.
 
 1. For each group, it takes the replica that is complete up to the latest timestamp (survivor.py).
 2. The cluster's timestamp is the latest one for which these replicas cover `s0` and every hash slot. The slots of a
@@ -12,6 +12,7 @@ simulator runs it too.
 *Invariants*: a rewound cluster has exactly the commits at or below the timestamp, which are a prefix of the serial
 order. The oracle, the sequences and the catalog version continue beyond every value of which a survivor knows.
 One further commit takes away the access that has ended since (access.py).
+See docs/architecture/cluster.md#lost-majority.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps the source current after the cutover, from the history of the store's rows (docs/architecture/18-backups.md).
+"""Keeps the source current after the cutover, from the history of the store's rows.
 
 The *position* is a timestamp of the store. It is stored at the source, in the same transaction as the rows.
 
@@ -15,6 +15,7 @@ store has copied, as for a new type, is emptied in the first step and filled in 
 nonetheless, as when a new foreign key finds no parent before the last step.
 
 *Left out*: the values of sequences, which the mover sets when it returns to the source.
+See docs/architecture/features.md#backups.
 """
 
 from __future__ import annotations
