@@ -292,6 +292,14 @@ class BoundChange(BoundPlan, tag="change"):
     sized: list[int]
 
 
+class TimeInput(StrEnum):
+    """Says whether a plan converts texts to times without a cast (nodes/postgres/planning/time_input.py)."""
+
+    NONE = "none"
+    STRICT = "strict"
+    WITH_SOFT_ERRORS = "with soft errors"
+
+
 class GatherPlan(msgspec.Struct, array_like=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
@@ -335,6 +343,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     draws_per_row: list[int] = []  # the values that one row takes from each of the `sequences`; see `sequences_for`
     shown_keys: list[int] = []  # ids of the tables and indexes whose keys an error may show (gather/duplicates.py)
     reads_estimates: bool = False  # it reads pg_class, and names reltuples or relpages
+    time_input: TimeInput = TimeInput.NONE
 
     def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as

@@ -22,7 +22,7 @@ _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_vio
              "exclusion_violation"}  # fmt: skip
 _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_prerequisite_state"}
 # These functions take a type as an argument. So they may run the CHECK of any domain, and no dependency shows which.
-_CONVERTS_TO_ANY_TYPE = re.compile(r"\b(pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
+_CONVERTS_TO_ANY_TYPE = re.compile(r"\b((txstore_real_)?pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
 _NAME = re.compile(r'[\w"]')  # how an identifier begins
 _OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}

@@ -64,7 +64,7 @@ from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import stopped_statement
-from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TopN
+from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TimeInput, TopN
 from nodes.sql.schema import LockMode, WaitPolicy
 from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
@@ -220,7 +220,8 @@ class GatherExecutor:
     def _may_use_cache(self) -> bool:
         """Returns whether the statement is a plain read of a snapshot, whose plan uses today's catalog."""
         plan = self._plan
-        if plan.has_effects:
+        # The cache is read-only, so its input functions cannot be replaced.
+        if plan.has_effects or plan.time_input != TimeInput.NONE:
             return False
         if plan.written or plan.sequences or plan.skip_locked_scans or self._catalog_ts or self._bound.catalog >= 0:
             return False

@@ -13,8 +13,8 @@ PostgreSQL's parse tree after it has resolved names and types (nodes/sql/tree.py
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
-from itertools import accumulate, chain, pairwise
+from collections.abc import Callable
+from itertools import accumulate, pairwise
 
 from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
@@ -27,10 +27,8 @@ from txstore.protocol.lexer import Token, tokenize
 from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
-_RELATIVE_TIME_VALUE = re.compile(rb"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
-# These functions convert texts without a cast, and the next ones try a conversion without raising its error.
-_CONVERTS_TEXTS = re.compile(r"(jsonb?_to_|(jsonb?_)?populate_)record\w*|xmltable", re.I)
-_TESTS_TEXTS = re.compile(r"pg_input_\w+|jsonb_populate_record_valid|json_(value|query|table)", re.I)
+_RELATIVE_TIME_VALUE = re.compile(r"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
+_TESTS_TEXTS = re.compile(r"jsonb_populate_record_valid|json_(value|query|table)", re.I)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _TIME_CASTS = [["::", type] for type in ("date", "time", "timetz", "timestamp", "timestamptz")]
 _TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
@@ -39,7 +37,7 @@ _QUOTED_NAME = ('"', 'u&"', 'U&"')
 _NO_TIME = "txstore "  # with this in it, a string is no valid time
 _TEXT = "25"  # the id of this type
 _DATE = "1082"  # the id of this type
-_TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
+TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
     map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
 )
 _KEYWORDS = re.compile(
@@ -156,18 +154,13 @@ def mentions_relative_time(sql: str) -> bool:
     return _RELATIVE_TIMES.search(sql) is not None
 
 
-def may_read_relative_times(texts: list[str], data: Iterable[bytes], runs_code: bool) -> bool:
-    """Returns whether a statement may convert 'now' and the like without a cast.
-    `texts` are its own and those of its routines. `data` has its parameters and its rows."""
-    if not (runs_code or text.uses_name(texts[0], _CONVERTS_TEXTS)):
-        return False
-    return any(map(_RELATIVE_TIME_VALUE.search, chain(map(str.encode, texts), data)))
+def has_relative_time(value: str) -> bool:
+    """Returns whether a statement or a value has 'now' or the like where a time could begin."""
+    return _RELATIVE_TIME_VALUE.search(value) is not None
 
 
 def needs_soft_errors(sql: str) -> bool:
-    """Returns whether the statement may try a conversion without raising its error, as pg_input_is_valid does. Only
-    PostgreSQL's built-in input functions can report such a *soft* error.
-    """
+    """Returns whether the text may try a conversion without raising its error (planning/time_input.py)."""
     return text.uses_name(sql, _TESTS_TEXTS, followed_by="(")
 
 
@@ -209,7 +202,7 @@ def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: 
         else:
             constant = node
             type = node.get("consttype", "")
-        if constant[""] == "CONST" and (type in _TIME_TYPES or int(type) >= FIRST_USER_ID):
+        if constant[""] == "CONST" and (type in TIME_TYPES or int(type) >= FIRST_USER_ID):
             types[int(constant["location"])] = type
     if not types:
         return []

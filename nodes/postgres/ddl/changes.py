@@ -25,7 +25,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
+from nodes.postgres.catalog.rewriting import ddl_time_literals, needs_soft_errors, with_calls
 from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
@@ -35,6 +35,7 @@ from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadabl
 from nodes.postgres.ddl.way_back import with_logged_statements
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
+from nodes.postgres.planning import time_input
 from nodes.postgres.planning.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.planning.creation import (
     Creation,
@@ -545,6 +546,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             except BadRequest, TooLarge:
                 report_damage(database, table_pass.source, stored)
                 raise
+        if self._may_run_code_with_times(database):
+            connection.run(time_input.REPLACE_SQL)
         for number, sql in enumerate(self.request.statements):
             run_ddl(database, number, sql, self.request.times)
         if table_pass.names is not None:
@@ -556,6 +559,12 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             with _as_existing_rows():
                 connection.run("; ".join([times, suspending, settings, script]), [data])
         leave(database, self.request.times)
+
+    def _may_run_code_with_times(self, database: EmbeddedDatabase) -> bool:
+        """Returns whether the DDL names a routine, and can do with our input functions (planning/time_input.py)."""
+        reached = database.with_named(database.named(identifiers_of(self.request)))
+        scripts = [entry.script for entry in reached if entry.kind in ROUTINES]
+        return bool(scripts) and not any(map(needs_soft_errors, [*self.request.statements, *scripts]))
 
     def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
         """Returns the statements and the data that load the rows after the DDL, as the client's role.

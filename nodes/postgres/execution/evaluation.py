@@ -28,7 +28,7 @@ from nodes.postgres.catalog import public_schema
 from nodes.postgres.catalog.bodies import written_body
 from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.catalog.privileges import as_json
-from nodes.postgres.catalog.rewriting import may_read_relative_times, needs_soft_errors, time_parameter
+from nodes.postgres.catalog.rewriting import has_relative_time, time_parameter
 from nodes.postgres.client.connection import (
     CHUNK_ROWS,
     MAX_WARNINGS,
@@ -41,7 +41,7 @@ from nodes.postgres.client.connection import (
 )
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.loader import report_damage
-from nodes.postgres.planning import permission_checks
+from nodes.postgres.planning import permission_checks, time_input
 from nodes.postgres.planning.creation import refuse_other_sessions
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter, enter_sql, leave, leave_sql
@@ -53,8 +53,8 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan
-from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef, quote
+from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
+from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, EntryKind, SequenceState, TableDef, quote
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import uses_name
 from nodes.sql.values import types
@@ -179,6 +179,7 @@ class Evaluation:
             rows.unpack(stored.table, packed) for stored, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
         self._identifiers = text.identifiers_in(self._plan.sql)
+        self._replaces_time_input = self._plan.time_input != TimeInput.NONE
         self._spooled_pages = 0
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
 
@@ -186,6 +187,26 @@ class Evaluation:
         """Runs the statement, and rolls back. The statement's own error is returned in the result. Raises PostgresLost,
         or a StoreError if the statement cannot even begin.
         """
+        outcome = self._run_once()
+        has_invalid_time = outcome.error is not None and outcome.error.sqlstate in time_input.INVALID_TIME_STATES
+        if not has_invalid_time or self._plan.runs_code or self._plan.time_input != TimeInput.WITH_SOFT_ERRORS:
+            return outcome
+        # The error may be one that SQL/JSON would have handled. Only the built-in input functions let it do that.
+        if self._has_relative_time():
+            outcome.error = NotSupported(time_input.SOFT_ERROR_REFUSAL).info
+            return outcome
+        self._replaces_time_input = False
+        return self._run_once()
+
+    def _has_relative_time(self) -> bool:
+        """Returns whether the statement, its views, its parameters or its rows have 'now' or the like."""
+        views = [entry.script for entry in self._used_entries() if entry.kind == EntryKind.VIEW]
+        batches = chain.from_iterable(map(self._batches, range(len(self._plan.tables))))
+        cells = (value for batch in batches for row in batch for value in row)
+        values = chain([self._plan.sql], views, self._work.gathered.values, cells)
+        return any(isinstance(value, str) and has_relative_time(value) for value in values)
+
+    def _run_once(self) -> GatherResult:
         database = self._database
         plan = self._plan
         entries = [database.entries.table(name) for name, _, _ in self._work.gathered.entries]
@@ -284,10 +305,10 @@ class Evaluation:
     def _params(self) -> list[str | None]:
         """Returns the statement's parameters as texts for PostgreSQL."""
         values = zip(self._plan.parameters, self._work.gathered.values, strict=False)
-        return [
-            None if value is None else time_parameter(self._database.connection, type, types.printer(type)(value))
-            for type, value in values
-        ]
+        texts = [(type, None if value is None else types.printer(type)(value)) for type, value in values]
+        if self._replaces_time_input:
+            return [value for _, value in texts]
+        return [value and time_parameter(self._database.connection, type, value) for type, value in texts]
 
     def _execute(self, before: list[Result]) -> GatherResult:
         """Runs the statement on the filled tables, and collects its result, effects, locks and changes. `before` has
@@ -444,7 +465,9 @@ class Evaluation:
         now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
         script = [loader.set_clock_sql(now_us, session, work.gathered.statement_us)]
         script += [effects.begin_sql(work.is_dry_run), *effects.cluster_rows_sql(plan, work.gathered.cluster_rows)]
-        script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
+        script += [self._random_sql(), self._bodies_sql()]
+        script += [time_input.REPLACE_SQL] if self._replaces_time_input else []
+        self._database.count_dead_entries(int(self._replaces_time_input))
         # The sizes in pg_class would reveal the loaded rows. `database` is "" for a worker's ordinary database.
         if not self._database.connection.database and self._may_read_catalogs():
             self._database.count_dead_entries(1 + len(plan.tables))
@@ -494,23 +517,6 @@ class Evaluation:
             raise NotSupported("prosrc or routine_definition in or beside code: use pg_get_functiondef")
         database.count_dead_entries(len(bodies))
         return "" if database.connection.database else f"CALL txstore_show_bodies({as_json(bodies)})"
-
-    def _time_input_sql(self) -> str:
-        """Returns the statement that makes PostgreSQL's input functions read 'now' and the like by our clock. Returns
-        "" if no text may be converted without a cast, or if the statement needs the built-in functions.
-        """
-        plan = self._plan
-        parameters = (value.encode() for value in self._work.gathered.values if isinstance(value, str))
-        data = chain(parameters, *self._work.rows)
-        if not may_read_relative_times(self._texts(), data, plan.runs_code):
-            return ""
-        if not all(map(types.is_built_in, plan.parameters)):  # `time_parameter` needs the built-in functions for these
-            return ""
-        reached = self._database.with_named(self._database.named(self._identifiers) + self._used_entries())
-        if any(map(needs_soft_errors, [*self._texts(), *[entry.script for entry in reached]])):
-            return ""
-        self._database.count_dead_entries(1)
-        return "CALL txstore_replace_time_input()"
 
     def _texts(self) -> list[str]:
         """Returns the statement, and all code that it may run."""

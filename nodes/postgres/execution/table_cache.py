@@ -282,9 +282,6 @@ class _CachedEvaluation(Evaluation):
         # Foreign keys are left out, because each copy advances by itself, and a change of one must not act on another.
         super()._load([entry for entry in entries if entry.kind != EntryKind.FOREIGN_KEY])
 
-    def _time_input_sql(self) -> str:
-        return ""  # that statement would change the catalogs, and this transaction is read-only
-
     def _fill(self) -> list[Result]:
         """Takes a snapshot of the copies, and then releases the cache's lock. The first SELECT fixes the snapshot."""
         names = ", ".join([stored.table.sql_name for stored in self._plan.tables])

@@ -41,6 +41,7 @@ from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.planning.money import refuse_foreign_money
+from nodes.postgres.planning.time_input import time_input_of
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
@@ -636,6 +637,7 @@ def _plan_gathered(
     gather_plan.notifies = "pg_notify" in called
     gather_plan.reads_estimates = _reads_estimates(database, sql, statement)
     gather_plan.has_effects = gather_plan.reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called))
+    gather_plan.time_input = time_input_of(database, statement)
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
     gathered = planner.plan
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):

@@ -39,13 +39,14 @@ from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_func
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
 from nodes.postgres.execution.external import EvaluateExternal, ExternalEvaluation
+from nodes.postgres.planning import time_input
 from nodes.postgres.planning.analysis import refuse_physical
 from nodes.postgres.planning.creation import refuse_other_sessions
 from nodes.postgres.planning.permission_checks import acting_roles, refuse_explaining_barriers
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.locking import TableLockRequest, lock_timeout_ms
 from nodes.postgres.routines.nested_privileges import NestedPrivileges
-from nodes.postgres.routines.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
+from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, EventRecorder, Recorder
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder
 from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, leave_sql
@@ -250,6 +251,7 @@ class _Run(Evaluation):
         database = self._database
         plan = self._plan
         self._discovery = discovery
+        self._replaces_time_input = True
         self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
@@ -432,7 +434,7 @@ class _Run(Evaluation):
         self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
-        self._recorder.refuse_times(connection.rows("; ".join([OWN_TIMES_SQL, "SAVEPOINT code", *script]))[0])
+        connection.run("; ".join(["SAVEPOINT code", *script]))
         connection.sandbox = self._recorder
         started_at = time.monotonic()
         ending = "ROLLBACK TO code"  # this undoes the settings after an error
@@ -704,6 +706,8 @@ class _Dependencies:
         discovery.has_overflowed |= self._recorder.has_overflowed
         self._add_entries()
         self._add_table_lock()
+        if self._recorder.has_invalid_time and time_input.has_times(self._database, self._recorder.tried_types):
+            self._refusal = self._refusal or NotSupported(time_input.SOFT_ERROR_REFUSAL)
         if self._refusal is not None:
             outcome.result = replace(outcome.result, error=self._refusal.info, effects=[], seq_states=[])
             outcome.notices = []

@@ -19,6 +19,7 @@ import re
 import msgspec
 
 from nodes.postgres.client.sandbox import PARSED, PLANNED, Sandbox, is_raised_by, relations_in, utility_of
+from nodes.postgres.planning.time_input import tried_types
 from nodes.postgres.routines.locking import TableLockRequest
 from nodes.sql.gather.nested import Execution
 from txstore.errors import truncate_message
@@ -31,18 +32,13 @@ MAX_VERSION_BYTES = 16 << 20
 BULK_REPORTS = 1_000  # of rows or of plans; so many cost more than the rest of a run
 MAX_NOTICE_BYTES = 256 << 10
 
-# PostgreSQL reads the literal 'now' by its own clock, which differs in each run. This query returns these times, so
-# that `Recorder.refuse_times` can recognize them.
-OWN_TIMES_SQL = "SELECT " + ", ".join(
-    [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
-)
-
 # These are the SQLSTATEs of our functions' reports.
 _VERSION = "TX002"  # see setup/40-routines.sql
 _EVENT = "TX004"  # see setup/40-routines.sql
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _STOPPED_WRITE = "TX011"  # see setup/42-probes.sql
+_INVALID_TIME = "TX012"  # see setup/10-base.sql
 
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -101,7 +97,8 @@ class Recorder(Sandbox):
         self._plan_count = self._scan_count = 0
         self._is_exact = True  # if this is false, all further plans need whole tables
         self._bytes = self._version_bytes = self._notice_bytes = 0
-        self._own_times: set[str] = set()
+        self.tried_types: set[str] = set()  # see planning/time_input.py
+        self.has_invalid_time = False  # an input function has raised an error, other than for pg_input_is_valid
 
     @property
     def is_bulk(self) -> bool:
@@ -117,18 +114,7 @@ class Recorder(Sandbox):
         """Returns whether the reports were too many to keep their details."""
         return self.versions is None or self._bytes > MAX_EXACT_BYTES
 
-    def refuse_times(self, times: list[str]) -> None:
-        """Makes the recorder refuse any tree with a constant that has PostgreSQL's own current time. `times` is the row
-        of OWN_TIMES_SQL.
-
-        A tree prints the bytes of a constant with or without signs, depending on the CPU, so both forms count.
-        """
-        values = [memoryview(bytes.fromhex(time)[::-1]) for time in times]
-        self._own_times = {f"[ {' '.join(map(str, form))} ]" for value in values for form in (value, value.cast("b"))}
-
     def on_tree(self, title: str, tree: str, stack: str) -> str:
-        if any(time in tree for time in self._own_times):
-            return "the time 'now' at this place in a function or a DO block: use now()"
         if title == PARSED and not stack:
             self.query = self.query or tree
         if title == PLANNED:
@@ -142,6 +128,7 @@ class Recorder(Sandbox):
     def _on_plan(self, tree: str, stack: str) -> None:
         """Records a plan under its shape, with the constants of this execution."""
         self.functions |= functions_in(tree)
+        self.tried_types |= tried_types(tree)
         if not relations_in(tree):
             return
         shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
@@ -183,6 +170,8 @@ class Recorder(Sandbox):
             self.stopped_write = self.stopped_write or (fields["message"], fields["more"])
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
+        elif fields["sqlstate"] == _INVALID_TIME:
+            self.has_invalid_time |= "\nPL/pgSQL function pg_input_" not in stack
         elif fields["sqlstate"] == _VERSION and self.versions is not None:
             if not self.versions:
                 self.readings_before_writes = len(self._clock_readings)

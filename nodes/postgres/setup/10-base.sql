@@ -254,16 +254,16 @@ DECLARE words pg_catalog.text := txstore_time_words(); at int := 0; word pg_cata
     IF now() IS NULL THEN
         RETURN NULL;
     ELSIF type::oid < 16384 AND EXISTS (SELECT FROM pg_cast WHERE castsource = 'text'::regtype AND casttarget = type) THEN  -- see below
-        RETURN CASE WHEN (pg_input_error_info(value, type::text)).sql_error_code = '22007' THEN value
+        RETURN CASE WHEN (txstore_real_pg_input_error_info(value, type::text)).sql_error_code = '22007' THEN value
             ELSE txstore_write_out(value) END;
-    ELSIF pg_input_is_valid(regexp_replace(value, words, 'x', 'g'), type::text) THEN
+    ELSIF txstore_real_pg_input_is_valid(regexp_replace(value, words, 'x', 'g'), type::text) THEN
         RETURN value;
     END IF;
     LOOP
         at := regexp_instr(value, words, at + 1);
         EXIT WHEN at = 0;
         word := regexp_substr(value, words, at);
-        IF (pg_input_error_info(overlay(value PLACING 'x' FROM at), type::text)).sql_error_code = '22007' THEN
+        IF (txstore_real_pg_input_error_info(overlay(value PLACING 'x' FROM at), type::text)).sql_error_code = '22007' THEN
             value := overlay(value PLACING txstore_write_out(word) FROM at FOR length(word));
         END IF;
     END LOOP;
@@ -291,26 +291,59 @@ DO $$ DECLARE type regtype; name text; source text; BEGIN
 END $$;
 
 -- PL/pgSQL, json_to_record and others convert texts without a cast. So these input functions can replace the built-in
--- ones. CREATE FUNCTION would refuse their first argument.
-CREATE FUNCTION pg_catalog.txstore_with_own_clock(value text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
-    RETURN CASE WHEN value ~ txstore_time_words() AND now() IS NOT NULL THEN txstore_write_out(value) ELSE value END;
-END $$;
-
-DO $$ DECLARE type name; BEGIN
+-- ones (planning/time_input.py). CREATE FUNCTION would refuse their first argument.
+DO $$ DECLARE type name; options text; BEGIN
     FOREACH type IN ARRAY '{date, time, timetz, timestamp, timestamptz}'::name[] LOOP
+        options := CASE WHEN type <> 'date' THEN ', 0, typmod' END;
+        EXECUTE format($f$CREATE FUNCTION pg_catalog.txstore_read_%1$s(value text, typmod int) RETURNS %1$s STABLE LANGUAGE plpgsql
+            AS $b$ DECLARE result %1$s; BEGIN
+                result := %1$s_in(textout(value)%2$s);
+                IF value ~* 'now|day|tomorrow' AND now() IS NOT NULL THEN
+                    result := %1$s_in(textout(txstore_write_out(value))%2$s);
+                END IF;
+                RETURN result;
+            EXCEPTION WHEN data_exception THEN
+                RAISE LOG SQLSTATE 'TX012';
+                RAISE;
+            END $b$ $f$, type, options);
         EXECUTE format('CREATE FUNCTION pg_catalog.txstore_%1$s_in(text, oid, int) RETURNS %1$s STABLE STRICT LANGUAGE sql
-            AS $b$SELECT NULL::%1$s$b$', type);
-        UPDATE pg_proc SET proargtypes = (SELECT proargtypes FROM pg_proc WHERE proname = 'time_in'), prosrc = format(
-                'SELECT pg_catalog.%s_in(pg_catalog.textout(pg_catalog.txstore_with_own_clock(pg_catalog.textin($1)))%s)',
-                type, CASE WHEN type <> 'date' THEN ', $2, $3' END)
+            SET debug_print_parse = off SET debug_print_plan = off AS $b$SELECT NULL::%1$s$b$', type);
+        UPDATE pg_proc SET proargtypes = (SELECT proargtypes FROM pg_proc WHERE proname = 'time_in'),
+                prosrc = format('SELECT pg_catalog.txstore_read_%s(pg_catalog.textin($1), $3)', type)
             WHERE proname = format('txstore_%s_in', type);
     END LOOP;
 END $$;
 
--- Holds until the rollback. They are slower, and cannot tell pg_input_is_valid of an error without raising it.
-CREATE PROCEDURE pg_catalog.txstore_replace_time_input() SECURITY DEFINER LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
+-- Holds until the rollback. They are slower, and raise an error where the built-in ones may only report it.
+CREATE PROCEDURE pg_catalog.txstore_replace_time_input() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
     UPDATE pg_type SET typinput = format('txstore_%s_in', typname)::regproc
-    WHERE oid = ANY('{date, time, timetz, timestamp, timestamptz}'::regtype[]) $$;
+    WHERE oid = ANY('{date, time, timetz, timestamp, timestamptz}'::regtype[]);
+END $$;
+
+-- So the tests of a text catch that error, unless it comes from the CHECK of a domain. They must see the caller's search
+-- path, and so qualify their names. The built-in function would take a plain variable for a constant, and keep its type.
+ALTER FUNCTION pg_input_error_info RENAME TO txstore_real_pg_input_error_info;
+ALTER FUNCTION pg_input_is_valid RENAME TO txstore_real_pg_input_is_valid;
+CREATE FUNCTION pg_catalog.pg_input_error_info(value text, type_name text,
+        OUT message text, OUT detail text, OUT hint text, OUT sql_error_code text) STABLE STRICT LANGUAGE plpgsql AS $$
+DECLARE info pg_catalog.record; stack pg_catalog.text; BEGIN
+    info := pg_catalog.txstore_real_pg_input_error_info(value, pg_catalog.concat(type_name));
+    message := info.message; detail := info.detail; hint := info.hint; sql_error_code := info.sql_error_code;
+EXCEPTION WHEN data_exception THEN
+    GET STACKED DIAGNOSTICS message = MESSAGE_TEXT, detail = PG_EXCEPTION_DETAIL, hint = PG_EXCEPTION_HINT,
+        sql_error_code = RETURNED_SQLSTATE, stack = PG_EXCEPTION_CONTEXT;
+    IF NOT pg_catalog.txstore_is_soft_error(stack, value, pg_catalog.regtype(type_name)) THEN RAISE; END IF;
+    IF pg_catalog.texteq(detail, '') THEN detail := NULL; END IF;
+    IF pg_catalog.texteq(hint, '') THEN hint := NULL; END IF;
+END $$;
+CREATE FUNCTION pg_catalog.pg_input_is_valid(text, text) RETURNS bool STABLE STRICT LANGUAGE plpgsql AS $$ BEGIN
+    RETURN (pg_catalog.pg_input_error_info($1, $2)).message IS NULL;
+END $$;
+CREATE FUNCTION pg_catalog.txstore_is_soft_error(stack text, value text, type regtype) RETURNS bool STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RETURN stack ~ '^PL/pgSQL function txstore_read_(date|time)' AND NOT EXISTS (
+        SELECT FROM pg_type WHERE oid = type AND CASE typtype WHEN 'd' THEN pg_input_is_valid(value, typbasetype::regtype::text) END);
+END $$;
 
 CREATE TABLE pg_catalog.txstore_loaded (name text PRIMARY KEY, entry jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_loaded OWNER TO txstore;

@@ -9,8 +9,8 @@ DO $$ DECLARE routine regprocedure; BEGIN
         -- The replaced built-in functions, casts and views call these.
         'acl_from_json', 'all_settings', 'datemultirange', 'extensions', 'fact', 'has_database_privilege', 'is_custom', 'is_tuning',
         'refuse', 'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
-        'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'with_own_clock',
-        'cluster_rows', 'read_clock', 'uuidv1',
+        'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'is_soft_error',
+        'read_date', 'read_time', 'read_timetz', 'read_timestamp', 'read_timestamptz', 'cluster_rows', 'read_clock', 'uuidv1',
         'figures',
         'ask_session',
         -- These procedures end a client's role, and refuse to run within code.
@@ -29,7 +29,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         WHERE p.oid >= 12000 AND pronamespace = 'pg_catalog'::regnamespace AND lanname IN ('sql', 'plpgsql')
             AND prosqlbody IS NULL AND concat(proconfig) !~ 'search_path' AND has_function_privilege('public', p.oid, 'EXECUTE')
             AND proname NOT IN ('current_schema', 'current_schemas', 'current_setting', 'pg_show_all_settings', 'txstore_record',
-                'txstore_version', 'txstore_write_out')
+                'txstore_version', 'txstore_write_out', 'pg_input_error_info', 'pg_input_is_valid')
     LOOP
         EXECUTE format('ALTER ROUTINE %s SET search_path = pg_catalog, pg_temp', routine);
     END LOOP;

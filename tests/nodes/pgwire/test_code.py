@@ -66,7 +66,7 @@ B SELECT char_length(n::varchar) FROM notes
 CREATE FUNCTION other.char_length(VARCHAR) RETURNS INT RETURN 77
 B SELECT typed(); SELECT char_length(n::varchar) FROM notes
 DO $$ BEGIN ASSERT 'now'::timestamptz = now() AND 'Now' :: time = localtime; END $$
-DO $$ BEGIN PERFORM timestamp 'now'; END $$ -- refused
+DO $$ BEGIN ASSERT timestamp 'now' = localtimestamp; END $$
 CREATE FUNCTION inlined() RETURNS BOOL LANGUAGE sql AS $$ SELECT now() = 'now' $$
 SELECT inlined() -- refused
 ALTER SEQUENCE seen_id_seq RESTART 50; SELECT currval('seen_id_seq'), lastval()

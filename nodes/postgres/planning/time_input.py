@@ -1,0 +1,82 @@
+"""Finds the statements that convert texts to times without a cast, and so would read 'now' by PostgreSQL's own clock.
+
+Such a statement, and any with code, runs with our input functions for times (setup/10-base.sql). These raise an error
+for an invalid text. Only the built-in ones can report a *soft error* instead, which SQL/JSON needs for its ON ERROR.
+"""
+
+from __future__ import annotations
+
+import re
+
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.rewriting import TIME_TYPES
+from nodes.sql import tree
+from nodes.sql.plan import TimeInput
+from nodes.sql.tree import Node
+
+REPLACE_SQL = "CALL txstore_replace_time_input()"
+INVALID_TIME_STATES = ("22007", "22008", "22009", "22023")  # the sqlstates of the input functions' errors
+SOFT_ERROR_REFUSAL = (
+    "an invalid time for SQL/JSON in a statement with code, or with a text such as 'now':"
+    " return a text, and test it with pg_input_is_valid"
+)
+
+_CONVERTS = re.compile(r"(jsonb?_to_|jsonb?_populate_|hstore\.populate_)record\w*|(array|domain|record|\w*range)_in")
+_TESTS_RECORD = "6338"  # the id of jsonb_populate_record_valid
+_RAISES = "1"  # JSON_BEHAVIOR_ERROR
+_TEXT = "25"  # the id of this type
+_RECORD = "2249"  # the id of this type, which stands for any here
+# A type may have a time if it, or its element, is a composite type, a time, a range, an array or a record.
+_WITH_TIMES = """SELECT FROM pg_type AS t JOIN pg_type AS e ON e.oid = coalesce(nullif(t.typelem, 0), t.oid)
+    WHERE t.oid = ANY('{{{}}}') AND e.typcategory IN ('C', 'D', 'R', 'A', 'P')"""
+
+
+def time_input_of(database: EmbeddedDatabase, statement: Node) -> TimeInput:
+    """Returns how a plan converts texts to times, apart from its code."""
+    nodes = list(tree.walk(statement))
+    if has_times(database, {id for node in nodes for id in _tried_types(node)}):
+        return TimeInput.WITH_SOFT_ERRORS
+    converts = has_times(database, {id for node in nodes for id in _converted_types(database, node)})
+    return TimeInput.STRICT if converts else TimeInput.NONE
+
+
+def tried_types(printed: str) -> set[str]:
+    """Returns the ids of the types to which a printed plan converts texts with soft errors."""
+    if "{JSONEXPR " not in printed and f" :funcid {_TESTS_RECORD} " not in printed:
+        return set()
+    return {id for node in tree.walk(tree.parse(printed, is_wrapped=False)) for id in _tried_types(node)}
+
+
+def has_times(database: EmbeddedDatabase, ids: set[str]) -> bool:
+    """Returns whether a value of one of these types may be or contain a date or a time."""
+    return bool(ids and database.connection.rows(_WITH_TIMES.format(",".join(ids))))
+
+
+def _tried_types(node: Node) -> list[str]:
+    if node[""] == "JSONEXPR" and node["on_error"]["btype"] != _RAISES:
+        return [node["returning"]["typid"]]
+    return [_RECORD] if node[""] == "FUNCEXPR" and node["funcid"] == _TESTS_RECORD else []
+
+
+def _converted_types(database: EmbeddedDatabase, node: Node) -> list[str]:
+    """Returns the ids of the types whose input functions a node calls, except within our own casts."""
+    if node[""] == "JSONEXPR":
+        return [node["returning"]["typid"]]
+    if node[""] == "TABLEFUNC":
+        return list(map(str, tree.numbers(node["coltypes"])))
+    if node[""] == "FUNCEXPR" and _CONVERTS.fullmatch(database.function(node["funcid"])):
+        return [node["funcresulttype"]]
+    if node[""] == "FUNCEXPR" and database.function(node["funcid"]).startswith("pg_input_"):
+        return [_RECORD]  # the CHECK of a domain may compare the time with the clock
+    if node[""] == "COERCEVIAIO" and not _is_own_cast(database, node):
+        return [node["resulttype"]]
+    return []
+
+
+def _is_own_cast(database: EmbeddedDatabase, cast: Node) -> bool:
+    """Returns whether this is our cast from a text, which writes such words out first. The planner has inlined it."""
+    source = cast["arg"]
+    if source[""] == "CONST":
+        return bool(source["consttype"] == _TEXT) and cast["resulttype"] in TIME_TYPES
+    result = source["args"][0]["result"] if source[""] == "CASEEXPR" else source
+    return result[""] == "FUNCEXPR" and database.function(result["funcid"]) == "txstore_write_out_built_in"
