@@ -43,6 +43,16 @@ def _bodies(code: str) -> list[str]:
     ]
 
 
+def head_of(script: str) -> str:
+    """Returns the part of a routine's printed definition that comes before its quoted body."""
+    return script.partition("\nAS $")[0]
+
+
+def returns_trigger(script: str) -> bool:
+    """Returns whether a printed definition is that of a trigger's function."""
+    return "\n RETURNS trigger\n" in head_of(script)
+
+
 def unrecorded_names(script: str) -> set[str]:
     """Returns the names in a routine's body and in its own search path.
 
@@ -88,7 +98,7 @@ def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
 
     The end of such a routine undoes a local `set_config` of that setting.
     """
-    if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', routine.script.partition("\nAS $")[0], re.M | re.I):
+    if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', head_of(routine.script), re.M | re.I):
         return False
     return any(
         "set_config" in names_in(reached.script)

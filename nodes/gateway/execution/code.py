@@ -460,15 +460,10 @@ class CodeExecutor(ExternalExecutor):
             if preview is not None:  # losing a race for a row must not lead to whole tables
                 self._narrow_runs = preview.narrow_runs
             return True
-        with_rows = list[int]()
-        for planning in sorted({scan.planning for scan in self._plan.scans}):
-            try:
-                with_rows += await self._read_scans_of(planning)
-            except LockNotAvailable as error:
-                self._pass_lock_error(run, planning, error)
-                waiting = [number for number, scan in enumerate(self._plan.scans) if scan.planning == planning]
-                self._keep_readings_before(run, with_rows + waiting)
-                return True
+        with_rows, has_lock_error = await self._read_scans(run)
+        if has_lock_error:
+            self._keep_readings_before(run, with_rows)
+            return True
         self._known = self._discovery.known
         must_draw_again = self._keep_readings_before(run, with_rows)
         must_draw_again |= run.has_unrepeatable_values and bool(self._plan.scans)
@@ -504,8 +499,7 @@ class CodeExecutor(ExternalExecutor):
         self._unlocked_reads = ShardReads(reads.statements, reads.access, reads.user, reads.deadline)
         self._unlocked_reads.searches = preview.snapshot
         try:
-            for planning in sorted({scan.planning for scan in self._plan.scans}):
-                await self._read_scans_of(planning)
+            await self._read_scans(run)
             await self._add_rows(run.result.dependent_reads)
         finally:
             self._unlocked_reads = None
@@ -565,6 +559,24 @@ class CodeExecutor(ExternalExecutor):
         kept = min([run.readings_before_scans[number] for number in scans])
         self._clock_readings = self._clock_readings[:kept]
         return max(run.readings_before_scans) > kept
+
+    async def _read_scans(self, run: CodeResult) -> tuple[list[int], bool]:
+        """Reads the run's scans, one nested statement after the other.
+
+        Returns the numbers of those that may have found rows, and whether it has stopped at a failed lock that the code
+        may catch. The scans of that statement are then among these numbers. A preview takes no locks.
+        """
+        with_rows = list[int]()
+        for planning in sorted({scan.planning for scan in self._plan.scans}):
+            try:
+                with_rows += await self._read_scans_of(planning)
+            except LockNotAvailable as error:
+                if self._unlocked_reads is not None:
+                    raise
+                self._pass_lock_error(run, planning, error)
+                waiting = [number for number, scan in enumerate(self._plan.scans) if scan.planning == planning]
+                return with_rows + waiting, True
+        return with_rows, False
 
     async def _read_scans_of(self, planning: int) -> list[int]:
         """Reads the scans with this `Scan.planning`, round by round, so that the rows of earlier scans restrict later

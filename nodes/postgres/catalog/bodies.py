@@ -20,6 +20,7 @@ from nodes.pgwire import tuning
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
 from nodes.postgres.client.connection import quote_literal
 from nodes.sql import text
+from nodes.sql.routines import returns_trigger
 from nodes.sql.text import TextKind
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, tokenize
@@ -60,7 +61,7 @@ def adapted_function(script: str) -> str:
     head = script[: _body_span(script)[0]]
     if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
         return _with_body(script, tag + code_with_calls(body[len(tag) : -len(tag)]) + tag)
-    may_record = "\n LANGUAGE plpgsql\n" in head and "\n RETURNS trigger\n" not in head
+    may_record = "\n LANGUAGE plpgsql\n" in head and not returns_trigger(script)
     returns = _RETURNS_TIME.search(head)
     adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
     # If our additions contain the body's own dollar quote, they would end it early, so the body stays as it is.

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 import msgspec
 
+from nodes.sql.routines import head_of
 from nodes.sql.schema import Lock, LockMode, TableDef
 
 ACCESS_SHARE = "access share"
@@ -58,7 +59,7 @@ def lock_timeout_ms(routines: Iterable[TableDef], assigned: Iterable[str]) -> in
     """Returns the shortest lock timeout among the routines' SET clauses and the values that set_config has `assigned`,
     or 0 if there is none.
     """
-    heads = [routine.script.partition("\nAS $")[0] for routine in routines]
+    heads = [head_of(routine.script) for routine in routines]
     values = [*assigned, *[value for head in heads for value in _TIMEOUT_CLAUSE.findall(head)]]
     durations = [round(float(match[1]) * _UNIT_MS[match[2]]) for match in map(_DURATION.fullmatch, values) if match]
     return min(filter(None, durations), default=0)

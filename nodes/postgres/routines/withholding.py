@@ -81,7 +81,7 @@ class Guard:
         kinds = (*ROUTINES, EntryKind.VIEW) if self._has_own_code else ROUTINES
         foreign = [entry for entry in self._reached if entry.kind in kinds and not _is_own(database, entry)]
         if not (self._has_own_code or self._writes):
-            foreign = [entry for entry in foreign if "\n RETURNS trigger\n" not in entry.script]
+            foreign = [entry for entry in foreign if not routines.returns_trigger(entry.script)]
         used = closure(foreign, self._used_by)
         if any("execute" in routines.names_in(entry.script) for entry in used if entry.kind in ROUTINES):
             used = self._reached
