@@ -186,6 +186,12 @@ def needs_no_table(entries: Catalog, entry: TableDef) -> bool:
     )
 
 
+def may_write(routine: TableDef, table: TableDef) -> bool:
+    """Returns whether a routine's own statements may write the table."""
+    names = names_in(routine.script)
+    return table.short_name in names and not _WRITING.isdisjoint(names)
+
+
 def may_catch_violations(entries: Catalog, code: str) -> bool:
     """Returns whether the code may have an exception handler for the constraints that its writes violate."""
     names = names_in(code)

@@ -464,6 +464,7 @@ class _Run(Evaluation):
         guard = self._guard
         if not discovery.is_guarded or not guard.has_withheld_rows:
             return
+        self._recorder.keeps_inserts = True
         plan = self._plan
         loaded = list(filter(None, map(database.entries.table, self._ids)))
         gates = {} if discovery.has_run_ddl else withholding.gates(discovery.read_lookups(), loaded)  # DDL sees gates
@@ -826,7 +827,10 @@ class _Dependencies:
         tables = self._planner.plan.tables
         at = [stored.table.name for stored in tables].index(table.name)
         writes = [write for statement in statements for target, write in writes_in(statement) if target == id]
-        may_collide = any(withholding.may_be_duplicate(self._database, tables[at], write) for write in writes)
+        queries = [node for node in tree.walk(list(map(_parsed, recorder.inserts))) if node[""] == "QUERY"]
+        inserts = [query for query in queries if query["commandType"] == CmdType.CMD_INSERT]
+        may_collide = any(withholding.may_be_duplicate(self._database, tables[at], write, inserts) for write in writes)
+        may_collide = may_collide or withholding.has_ambiguous_writes(table, self._code)
         if may_collide or self._discovery.passes_all_writes(table.name):
             self._planner.add_table(at, max(recorder.readings_before.values()))
         return True

@@ -43,6 +43,7 @@ _INVALID_TIME = "TX012"  # see setup/10-base.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
+_INSERT = "{QUERY :commandType 3 "
 _FUNCTION = re.compile(r" :funcid (\d+) ")
 
 # These are PostgreSQL's ids of the functions.
@@ -67,6 +68,7 @@ class Recorder(Sandbox):
     - `versions` has the table's position and the text of each written row, or is None if they were too many.
     - `functions` has the ids of the functions that were called.
     - `physical` has the queries with system columns or TABLESAMPLE.
+    - `inserts` has the parse trees with an INSERT, if the run `keeps_inserts`.
     - `query` is the parse tree of the client's own statement.
     - `notices` has the messages for the client.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
@@ -89,6 +91,8 @@ class Recorder(Sandbox):
         self.stopped_write: tuple[str, str] | None = None  # the id of its table, and its digest (withholding.py)
         self.functions: set[str] = set()
         self.physical: set[str] = set()
+        self.keeps_inserts = False
+        self.inserts: set[str] = set()
         self.versions: list[tuple[str, str]] | None = []
         self.notices: list[dict[str, str]] = []
         self.refusal = ""  # the first feature that one of our functions has refused
@@ -117,6 +121,9 @@ class Recorder(Sandbox):
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         if title == PARSED and not stack:
             self.query = self.query or tree
+        if title == PARSED and self.keeps_inserts and _INSERT in tree and tree not in self.inserts:
+            self.inserts.add(tree)
+            self._bytes += len(tree)
         if title == PLANNED:
             self._on_plan(tree, stack)
         elif utility_of(tree) == "CALLSTMT":  # its arguments have no plan

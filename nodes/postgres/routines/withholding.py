@@ -44,6 +44,11 @@ _BYPASSES_GATES = re.compile(r"\bpg_inherits\b|(?:\b(?:from|join|update|into|usi
 _SLEEPS = {"2626", "3935", "3936"}  # the ids of pg_sleep, pg_sleep_for and pg_sleep_until
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _PASSIVE = {"TARGETENTRY", "VAR", "CONST", "AGGREF"}  # these nodes only hand on the columns of a result
+# A trigger's function may change any column if it assigns NEW as a whole, or returns another row.
+_REPLACES_ROW = re.compile(
+    r"\bnew\s*:?=|\b(?:into|strict|for|foreach)\s+new\b(?!\.)|\bcall\b|\balias\b|\breturn\b(?!\s+(?:new|null)\s*;)",
+    re.I,
+)
 _NEW_KEY = re.compile(r"(\w+\.)?(nextval|gen_random_uuid|uuidv[47]|uuid_generate_v(1|1mc|4))")
 
 
@@ -203,22 +208,76 @@ def scanned_ids(statement: Node) -> set[str]:
     return {item["relid"] for item in ranges if item["rtekind"] == RTEKind.RTE_RELATION}
 
 
-def may_be_duplicate(database: EmbeddedDatabase, stored: IndexedTable, write: Node) -> bool:
-    """Returns whether a MODIFYTABLE node may write a unique key that another row has.
+def may_be_duplicate(database: EmbeddedDatabase, stored: IndexedTable, write: Node, inserts: list[Node]) -> bool:
+    """Returns whether the statement of a MODIFYTABLE node may write a unique key that another row has, in this or a
+    later execution. `inserts` has the parse trees of the run's INSERTs.
 
-    It cannot if it leaves the key alone, or takes a part of it from a sequence or a new UUID.
+    It cannot if it leaves the key alone, or always takes a part of it from a sequence or a new UUID.
     """
     table = stored.table
     keys = [set(detail.columns) for detail in map(detail_of, stored.indexes) if detail.is_unique]
     keys += [] if table.has_hidden_key else [set(table.primary_key)]
     if write["operation"] == CmdType.CMD_UPDATE:
         computed = {column for column in table.visible if table.columns[column].is_generated}
-        return any(key & (assigned_columns(table, write) | computed) for key in keys)
+        changed = assigned_columns(table, write) | computed | _set_by_triggers(database, table, "UPDATE")
+        return any(key & changed for key in keys)
     if write["operation"] == CmdType.CMD_INSERT:
         values = zip(table.visible, write["lefttree"]["targetlist"] or (), strict=False)
         generated = {column for column, target in values if _is_new_key(database, _unwrapped(target["expr"]))}
+        generated -= _set_by_triggers(database, table, "INSERT")
+        # A plan shows only what the present values of the variables have left of an expression such as coalesce.
+        for insert in inserts:
+            generated -= _given_columns(database, table, insert)
         return not all(key & generated for key in keys)
     return write["operation"] == CmdType.CMD_MERGE and bool(keys)
+
+
+def has_ambiguous_writes(table: TableDef, code: list[TableDef]) -> bool:
+    """Returns whether two of these routines have the same name and may write the table in SQL. The digest of a write
+    cannot tell them apart, because PostgreSQL's stack has only that name.
+    """
+    writers = {
+        routine.name: routine.short_name
+        for routine in code
+        if "\n LANGUAGE sql\n" in routines.head_of(routine.script) and routines.may_write(routine, table)
+    }
+    return len(set(writers.values())) < len(writers)
+
+
+def _set_by_triggers(database: EmbeddedDatabase, table: TableDef, event: str) -> set[int]:
+    """Returns the positions of the columns that the table's BEFORE triggers for this event may change."""
+    entries = database.entries
+    pattern = re.compile(rf" BEFORE (?:.* OR )?{event} .* FOR EACH ROW ", re.S)
+    triggers = [part for part in entries.parts(table) if part.kind == EntryKind.TRIGGER and pattern.search(part.script)]
+    scripts = [used.script for part in triggers for used in entries.dependencies(part) if used.kind in ROUTINES]
+    if any(map(_REPLACES_ROW.search, scripts)):
+        return set(table.visible)
+    names = set[str]().union(*map(routines.names_in, scripts))
+    return {column for column in table.visible if table.columns[column].name in names}
+
+
+def _given_columns(database: EmbeddedDatabase, table: TableDef, insert: Node) -> set[int]:
+    """Returns the positions of the table's columns to which a parsed INSERT may give something else than their
+    defaults or new keys.
+    """
+    target = database.entry_of(insert["rtable"][int(insert["resultRelation"]) - 1]["relid"])
+    given = [int(item["resno"]) for item in insert["targetList"] or () if _is_given(database, insert, item["expr"])]
+    if target is None or not given:
+        return set()
+    if target.kind == EntryKind.VIEW:  # its columns have other numbers
+        is_based = any(used.name == table.name for used in closure([target], database.entries.dependencies))
+        return set(table.visible) if is_based else set()
+    return {column for number, column in enumerate(table.visible, 1) if target.name == table.name and number in given}
+
+
+def _is_given(database: EmbeddedDatabase, query: Node, value: Node) -> bool:
+    value = _unwrapped(value)
+    if value[""] == "VAR" and value["varlevelsup"] == "0":
+        source = query["rtable"][int(value["varno"]) - 1]
+        position = int(value["varattno"]) - 1
+        if source["rtekind"] == RTEKind.RTE_SUBQUERY and position >= 0 and not source["subquery"]["setOperations"]:
+            return _is_given(database, source["subquery"], source["subquery"]["targetList"][position]["expr"])
+    return value[""] != "SETTODEFAULT" and not _is_new_key(database, value)
 
 
 def _is_new_key(database: EmbeddedDatabase, value: Node) -> bool:

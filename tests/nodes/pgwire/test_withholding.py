@@ -36,6 +36,11 @@ SCHEMA = r"""
     CREATE TABLE notices (pin int PRIMARY KEY); INSERT INTO notices VALUES (42); GRANT SELECT ON notices TO PUBLIC;
     CREATE TABLE shown (pin int PRIMARY KEY, times int); INSERT INTO shown VALUES (42, 1);
     CREATE SEQUENCE new_pins START 5000;
+    CREATE TABLE issued (pin int PRIMARY KEY DEFAULT nextval('new_pins'), wanted int); INSERT INTO issued VALUES (42);
+    CREATE FUNCTION as_wanted() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.pin := NEW.wanted; RETURN NEW; END $$;
+    CREATE TRIGGER as_wanted BEFORE INSERT ON issued FOR EACH ROW EXECUTE FUNCTION as_wanted();
+    CREATE FUNCTION show_pin() RETURNS void LANGUAGE sql AS $$ INSERT INTO shown VALUES (nextval('new_pins'), 1) $$;
+    CREATE FUNCTION show_pin(p int) RETURNS void LANGUAGE sql AS $$ INSERT INTO shown VALUES (p, 1) $$;
     CREATE TABLE permits (pin int PRIMARY KEY); INSERT INTO permits VALUES (43), (99);
     CREATE TABLE accesses (id serial PRIMARY KEY, pin int REFERENCES permits, seen bool);
     INSERT INTO accesses VALUES (0, 99);
@@ -93,6 +98,10 @@ CONDITIONS = {
     "an insert after an update": "UPDATE shown SET times = 1 WHERE pin = 0; INSERT INTO shown VALUES (p, 1)",
     "a duplicate after a new key": """INSERT INTO shown VALUES (nextval('new_pins'), 1);
         INSERT INTO shown VALUES (p, 1)""",
+    "a key that is first drawn and then given": """FOREACH n IN ARRAY ARRAY[NULL, p] LOOP
+        INSERT INTO shown VALUES (CASE WHEN n IS NULL THEN nextval('new_pins') ELSE n END, 1); END LOOP""",
+    "a drawn key that a trigger replaces": "INSERT INTO issued (wanted) VALUES (p)",
+    "a key that one overload draws and another gives": "PERFORM show_pin(), show_pin(p)",
     "a missing parent": "INSERT INTO accesses (pin) VALUES (p)",
     "a missing parent in a later update": """UPDATE accesses SET seen = true WHERE id = 0;
         UPDATE accesses SET pin = p WHERE id = 0""",
