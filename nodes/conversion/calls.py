@@ -4,8 +4,8 @@ What an object `needs` tells which functions of users it has called when it was 
 types of its arguments. So it is at risk only if its function is polymorphic, or if default arguments let another fit
 as well. A built-in function gets its schema. The functions of users get copies under a new name.
 
-An overload of a superuser or of an owner counts only if it may be newer than the call, because an older one has not
-won then. That of any other role always counts.
+An overload of a superuser or of an owner counts only if it may have got its name after the call, because an older one
+has not won then. Ids and versions come from one counter, so its version tells. That of any other role always counts.
 """
 
 from __future__ import annotations
@@ -153,8 +153,12 @@ class CallPinner:
         rivals = [overload for overload in overloads if overload.name not in (obj.name, *obj.needs)]
         trusted = {ADMIN, self._owner(obj), *[function.privileges.owner for function in called]}
         foreign = [rival for rival in rivals if rival.privileges.owner not in trusted]
-        created = 0 if obj.kind in _RENUMBERED_KINDS else obj.id
-        newer = [rival for rival in rivals if rival.id > created and self._signature(rival.name).takes(calls)]
+        created = _overloads_unchanged_until(obj, called)
+        newer = [
+            rival
+            for rival in rivals
+            if max(rival.id, rival.version) > created and self._signature(rival.name).takes(calls)
+        ]
         # Each called function accounts for at least one of the calls.
         if len(calls) > len(called):
             may_be_built_in = schema == "public" and short_name in _POLYMORPHIC_BUILT_INS
@@ -222,6 +226,15 @@ class CallPinner:
             if _definitions(existing) == _definitions(copies):  # an earlier batch has made them
                 break
         return _Pin(Identifier(schema, new_name), dict(zip(full_names, [copy.name for copy in copies], strict=True)))
+
+
+def _overloads_unchanged_until(obj: SchemaObject, called: list[SchemaObject]) -> int:
+    """Returns a version at which the object's calls have won against all overloads of their present name, or 0.
+
+    Renaming a `called` function changes the object too, and may have brought it beside older overloads.
+    """
+    may_be_renamed = obj.version > obj.id and any(function.version > obj.id for function in called)
+    return 0 if may_be_renamed or obj.kind in _RENUMBERED_KINDS else obj.id
 
 
 def _calls_in(obj: SchemaObject, tree: Node) -> Iterator[_Call]:

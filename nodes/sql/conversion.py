@@ -87,7 +87,11 @@ class EntryConverter:
                     else:
                         unchanged.append(entry)
 
-        return _batch(rewritten()) or _batch([_converted(self._converter, entry)] for entry in unchanged)
+        if batch := _batch(rewritten()):
+            return batch
+        # A converted overload gets a new version, and would seem renamed to its later callers. So these go first.
+        unchanged.sort(key=lambda entry: -entry.id)
+        return _batch([_converted(self._converter, entry)] for entry in unchanged)
 
     def _rewritten(self, old: TableDef) -> list[TableDef]:
         """Returns the entry with its new script, and those that must be stored with it, or [] if its script stays.

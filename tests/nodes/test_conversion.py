@@ -172,3 +172,21 @@ def test_calls_that_only_their_types_tell_apart_are_refused_beside_a_later_overl
     assert Converter(objects[:2]).convert(objects[1]) == objects[1]
     with pytest.raises(Unconvertible, match=r"to_json\(integer\) could take over"):
         Converter(objects).convert(objects[1])
+
+
+def test_calls_keep_their_functions_after_a_rename_has_made_an_overload(db):
+    """`f(integer)` and `g(anyelement)` have got their names last, in the version 9."""
+    objects = in_order(
+        function("f(integer)", -1),
+        function("f(anyelement)", 1),
+        function("g(integer)", -1),
+        function("g(anyelement)", 2),
+        view("first", "f(7)", "f(anyelement)"),
+        view("second", "g(7)", "g(anyelement)"),
+    )
+    changed = ("f(integer)", "g(anyelement)", "second")
+    objects = [replace(obj, version=9 if obj.name in changed else obj.id) for obj in objects]
+    converter = Converter(objects)
+    views = [converter.convert(obj) for obj in objects[4:]]
+    db.execute("; ".join(obj.script for obj in [*objects[:4], *converter.copies.values(), *views]))
+    assert db.execute("SELECT * FROM first, second").fetchall() == [(1, 2)]
