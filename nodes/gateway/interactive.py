@@ -126,6 +126,7 @@ class InteractiveTxn:
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
+        self.last_bounds: list[BoundStatement] = []  # the plans of an SQL session's last call, after they have run
         self._last_bound: BoundStatement | None = None  # a remote client's, which has its database for the totals
         self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
@@ -382,6 +383,7 @@ class InteractiveTxn:
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
         bounds = statistics.current.pop(self.txn, [])
+        self.last_bounds = [] if self._is_remote else bounds
         now_us = self._host.env.clock_us()
         stopped = stopped_statement(results.info) if isinstance(results, StoreError) else None
         if stopped is not None and not self.is_done:

@@ -344,6 +344,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     shown_keys: list[int] = []  # ids of the tables and indexes whose keys an error may show (gather/duplicates.py)
     reads_estimates: bool = False  # it reads pg_class, and names reltuples or relpages
     time_input: TimeInput = TimeInput.NONE
+    volatile_reads: list[int] = []  # the ids of the tables that its volatile routines may have read; known after a run
 
     def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
@@ -588,6 +589,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     wanted_indexes: tuple[WantedIndex, ...] = ()  # see `Plan`
     rows_by_table: dict[int, int] | None = None  # what a gathered run has scanned of the tables of these, by id
     matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
+    discovered: GatherStatement | None = None  # `gathered` with all that the runs of its code have used
 
     def set_sender(self, context: StatementContext, application: str) -> None:
         """Notes under whom the statistics count it."""

@@ -25,6 +25,7 @@ _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_pr
 _CONVERTS_TO_ANY_TYPE = re.compile(r"\b((txstore_real_)?pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
 _NAME = re.compile(r'[\w"]')  # how an identifier begins
 _OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
+_NOT_VOLATILE = re.compile(r"^ (STABLE|IMMUTABLE)\b", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
 
@@ -104,6 +105,18 @@ def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
         "set_config" in names_in(reached.script)
         for reached in closure([routine], lambda caller: named_by(entries, caller))
     )
+
+
+def read_by_volatile(entries: Catalog, code: list[TableDef], tables: list[TableDef]) -> list[TableDef]:
+    """Returns those of the `tables` that the VOLATILE routines among `code` may read. Unlike other routines, these see
+    the writes that come after the start of their statement.
+    """
+    volatile = [routine for routine in code if tables and not _NOT_VOLATILE.search(head_of(routine.script))]
+    used = closure(volatile, lambda entry: [*entries.dependencies(entry), *named_by(entries, entry)])
+    if any("execute" in names_in(entry.script) for entry in used if entry.kind in ROUTINES):
+        return tables
+    names = {entry.name for entry in used}
+    return [table for table in tables if table.name in names]
 
 
 def has_triggers(entries: Catalog, table: TableDef) -> bool:

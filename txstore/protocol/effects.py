@@ -63,6 +63,7 @@ class AdvisoryMode(StrEnum):
 # These reach beyond the session, which checks that its role has the right to them.
 ADMINISTRATION = (EffectKind.CANCEL, EffectKind.TERMINATE, EffectKind.RESET_TOTALS)
 EFFECTS = "effects"
+UNFETCHED = "unfetched"  # stands for the value of a sequence from which rows have drawn that are not fetched yet
 LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has the id for `lastval`
 
 

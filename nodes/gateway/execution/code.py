@@ -88,6 +88,7 @@ class CodeExecutor(ExternalExecutor):
 
     def __init__(self, parent: GatherExecutor, events: list[TriggerEvent]) -> None:
         super().__init__(parent)
+        self._bound.discovered = self._gathered
         access = self._reads.access
         modes = access.modes if isinstance(access, LockingAccess) else {}
         self._discovery = Discovery(

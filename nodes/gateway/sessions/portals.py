@@ -10,6 +10,7 @@ import time
 from enum import IntEnum
 
 from nodes.gateway.sessions.store.result_sets import CELL_BYTES, ResultSet
+from nodes.gateway.sessions.store.unfetched import UnfetchedRows
 from nodes.pgwire import types
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import sql_error
@@ -85,6 +86,7 @@ class Portal:
         self.rows: ResultSet | None = None
         self.created_at = time.monotonic_ns()
         self.is_uncommitted = True  # its transaction is still open
+        self.unfetched: UnfetchedRows | None = None  # if it matters that its rows are computed ahead of time
         # These three serve a cursor with FOR UPDATE (statements/cursors.py explains its digests). The first is
         # `Transactions.write_count` when its rows were last known to be current. If its rows have digests, the second
         # has the settings at its DECLARE, and the third reads only the digests.

@@ -25,6 +25,7 @@ from nodes.gateway.sessions.store.result_sets import ResultSet, size_of_columns
 from nodes.gateway.sessions.store.runner import Params, SessionRunner
 from nodes.gateway.sessions.store.temporary import TempSchema
 from nodes.gateway.sessions.store.transactions import NotifyCommand, Transactions
+from nodes.gateway.sessions.store.unfetched import UnfetchedPortals, UnfetchedRows
 from nodes.gateway.sessions.store.user_types import UserTypeCache
 from nodes.gateway.sessions.timeouts import SessionTimeouts
 from nodes.gateway.tasks import deadline_after
@@ -50,8 +51,6 @@ from txstore.protocol.roles import FIRST_USER
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
 MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
-# Refusing a commit would change nothing about these effects. They end with it, or no rollback undoes them.
-_INDEPENDENT_OF_COMMIT = (EffectKind.XACT_LOCK, EffectKind.SET_LOCAL, EffectKind.NEXTVAL)
 
 # This reads a setting of the embedded PostgreSQL that the session does not keep.
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
@@ -462,14 +461,12 @@ class SqlSession:
         PostgreSQL would not have computed these rows, except for an open cursor WITH HOLD.
         """
         block = self.transactions.block
-        if block is None or not block.unfetched_portals or block.is_failed:
-            return
-        if block.unfetched_portals - {portal.created_at for _, portal in self.portals.items() if portal.is_holdable}:
-            self.transactions.roll_back()
-            raise NotSupported(
-                "the store cannot commit the effects of a query whose rows were not all fetched: fetch them all, or"
-                " use LIMIT. The transaction is rolled back"
-            )
+        if block is not None and block.unfetched is not None and not block.is_failed:
+            try:
+                block.unfetched.check_commit()
+            except NotSupported:
+                self.transactions.roll_back()
+                raise
 
     async def roll_back_to(self, name: str) -> None:
         """Rolls back to the savepoint `name`, and closes the portals that were made after it."""
@@ -514,13 +511,8 @@ class SqlSession:
             return
         rows.on_page = partial(self._update_portal_size, name)
         portal.write_count = self.transactions.write_count
-        if any(effect.kind not in _INDEPENDENT_OF_COMMIT for effect in rows.effects):
-            sql = portal.statement.query.sql
-            rows.is_materialized |= len(sql) <= MAX_REREAD_CHARACTERS and is_function_scan(sql)
-            if not rows.has_run_to_end:
-                unfetched = self.transactions.current_block().unfetched_portals
-                unfetched.add(portal.created_at)
-                rows.on_end = partial(unfetched.discard, portal.created_at)
+        if rows.effects or rows.usage.read:
+            self._note_unfetched(name, portal)
         rows.effects = ()  # `size` does not count them
         # A suspended FETCH must take its rows before its cursor moves on, and a SCROLL cursor must know all its pages.
         if rows.tag == "FETCH" or rows.can_scroll:
@@ -529,6 +521,32 @@ class SqlSession:
             except StoreError:
                 self.portals.drop(name)
                 raise
+
+    def _note_unfetched(self, name: str, portal: Portal) -> None:
+        """Makes the transaction watch over the rows that PostgreSQL would not have computed yet (unfetched.py)."""
+        rows = portal.result
+        sql = portal.statement.query.sql
+        rows.is_materialized |= len(sql) <= MAX_REREAD_CHARACTERS and is_function_scan(sql)
+        if rows.has_run_to_end:
+            return
+        block = self.transactions.current_block()
+        drawn = [effect for effect in rows.effects if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL)]
+        self._record_sequences([effect._replace(value=effects.UNFETCHED) for effect in drawn])
+        is_open = partial(self._is_open, name, portal.created_at)
+        on_end = partial(self._record_sequences, drawn)
+        portal.unfetched = UnfetchedRows(rows.effects, rows.usage, portal.is_holdable, is_open, on_end)
+        rows.on_fetch = portal.unfetched.on_fetch
+        block.unfetched = block.unfetched or UnfetchedPortals()
+        block.unfetched.forget_finished([savepoint.created_at for savepoint in block.savepoints])
+        block.unfetched.by_portal[portal.created_at] = portal.unfetched
+
+    def _record_sequences(self, drawn: list[effects.Effect]) -> None:
+        for effect in drawn:
+            self.runner.record_sequence(effect)
+
+    def _is_open(self, name: str, created_at: int) -> bool:
+        portal = self.portals.get(name)
+        return portal is not None and portal.created_at == created_at
 
     def _update_portal_size(self, name: str) -> None:
         if (portal := self.portals.get(name)) is not None:
@@ -555,6 +573,8 @@ class SqlSession:
 
     async def show(self, name: str, is_optional: bool = False) -> str | None:
         """Returns the value of a setting, as SHOW does. For an unknown one, it returns None if that `is_optional`."""
+        if (current := self.transactions.block) is not None and current.unfetched is not None:
+            current.unfetched.check_settings()
         if name == "transaction_read_only":
             return "on" if self.transactions.current_block().is_read_only else "off"
         if name == guc.ISOLATION:

@@ -706,6 +706,7 @@ class _Dependencies:
         discovery.needs_details |= needs_details and discovery.is_bulk
         discovery.has_overflowed |= self._recorder.has_overflowed
         self._add_entries()
+        self._add_volatile_reads()
         self._add_table_lock()
         if self._recorder.has_invalid_time and time_input.has_times(self._database, self._recorder.tried_types):
             self._refusal = self._refusal or NotSupported(time_input.SOFT_ERROR_REFUSAL)
@@ -940,6 +941,15 @@ class _Dependencies:
             reads.append(parent.find(context, [key for key in wanted if None not in key]))
         result.dependent_reads = [read for read in reads if read.parts]
         result.needed_tables = set()
+
+    def _add_volatile_reads(self) -> None:
+        """Notes the tables whose later changes a cursor with this statement would see in PostgreSQL."""
+        database = self._database
+        plan = self._outcome.plan
+        called = list(filter(None, map(database.entry_of, self._recorder.functions)))
+        called += [routine for routine in self._code if plan.written and routines.returns_trigger(routine.script)]
+        tables = [stored.table for stored in plan.tables]
+        plan.volatile_reads = [table.id for table in routines.read_by_volatile(database.entries, called, tables)]
 
     def _add_entries(self) -> None:
         """Adds the tables, sequences, views and routines that the run has used to the entries on which its outcome

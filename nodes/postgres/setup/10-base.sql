@@ -341,7 +341,7 @@ CREATE FUNCTION pg_catalog.pg_input_is_valid(text, text) RETURNS bool STABLE STR
     RETURN (pg_catalog.pg_input_error_info($1, $2)).message IS NULL;
 END $$;
 CREATE FUNCTION pg_catalog.txstore_is_soft_error(stack text, value text, type regtype) RETURNS bool STABLE LANGUAGE plpgsql AS $$ BEGIN
-    RETURN stack ~ '^PL/pgSQL function txstore_read_(date|time)' AND NOT EXISTS (
+    RETURN stack ~ '^(PL/pgSQL assignment [^\n]*\n)?PL/pgSQL function txstore_read_(date|time)' AND NOT EXISTS (
         SELECT FROM pg_type WHERE oid = type AND CASE typtype WHEN 'd' THEN pg_input_is_valid(value, typbasetype::regtype::text) END);
 END $$;
 

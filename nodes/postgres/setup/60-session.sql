@@ -116,16 +116,18 @@ ALTER FUNCTION txstore_real_currval STABLE;
 ALTER FUNCTION txstore_real_lastval STABLE;
 GRANT EXECUTE ON FUNCTION txstore_real_currval, txstore_real_lastval TO PUBLIC;
 CREATE FUNCTION pg_catalog.currval(regclass) RETURNS int8 STRICT LANGUAGE plpgsql SET search_path = public AS $$
-DECLARE known int8 := txstore_session() -> 'currval' ->> $1::text; BEGIN
+DECLARE known text := txstore_session() -> 'currval' ->> $1::text; BEGIN
     RETURN txstore_real_currval($1);
 EXCEPTION WHEN object_not_in_prerequisite_state THEN
     IF known IS NULL AND txstore_session() IS NOT NULL THEN RAISE; END IF;
+    IF known = 'unfetched' THEN PERFORM txstore_refuse('the last value of a sequence whose query has unfetched rows'); END IF;
     RETURN known;
 END $$;
 CREATE FUNCTION pg_catalog.lastval() RETURNS int8 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE known int8 := txstore_session() ->> 'lastval'; BEGIN
+DECLARE known text := txstore_session() ->> 'lastval'; BEGIN
     RETURN txstore_real_lastval();
 EXCEPTION WHEN object_not_in_prerequisite_state THEN
     IF known IS NULL AND txstore_session() IS NOT NULL THEN RAISE; END IF;
+    IF known = 'unfetched' THEN PERFORM txstore_refuse('the last value of a sequence whose query has unfetched rows'); END IF;
     RETURN known;
 END $$;

@@ -8,7 +8,7 @@ simple enough, it gets a hidden last column with a *digest*, the MD5 of the tabl
 digests alone are read again, and a row whose digest is gone has changed (`check_not_stale`).
 
 *Invariant*: a query that may have effects, such as a function that writes, runs only once. It has them for all rows,
-so its transaction commits only if PostgreSQL would have computed them all (`SqlSession.retain_portal`).
+and store/unfetched.py keeps its transaction from seeing or committing those of unfetched rows.
 """
 
 from __future__ import annotations
@@ -220,8 +220,11 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
     has already run, so its digests are read again after a write, to find the changed rows. Without digests, they cannot
     be skipped. Then the query itself runs again, and this raises NotSupported if a remaining row has changed, or if the
-    query may have effects.
+    query may have effects. A query also runs again after a write of what its volatile functions have read.
     """
+    if cursor.unfetched is not None and cursor.unfetched.is_outdated:
+        await _refuse_outdated_rows(session, cursor)
+        cursor.unfetched.is_outdated = False
     transactions = session.transactions
     query = cursor.statement.query
     rows = cursor.result
@@ -255,6 +258,16 @@ async def _refuse_changed_rows(session: SqlSession, cursor: Portal) -> None:
     current = await session.execute(Portal(cursor.statement, cursor.params))
     if not await _contains(session, current, cursor.result):
         raise NotSupported(f"{what} whose remaining rows have changed within its transaction: {advice}")
+
+
+async def _refuse_outdated_rows(session: SqlSession, cursor: Portal) -> None:
+    """Raises NotSupported unless the functions of the cursor's query still give its remaining rows, without effects."""
+    current = await session.execute(Portal(cursor.statement, cursor.params))
+    if current.effects or not await _contains(session, current, cursor.result):
+        raise NotSupported(
+            "a cursor whose VOLATILE functions give other rows after a write: fetch the rows first, or declare the"
+            " functions STABLE"
+        )
 
 
 async def _digests_of(session: SqlSession, rows: ResultSet) -> set[int] | None:

@@ -12,6 +12,7 @@ from functools import partial
 from sys import getsizeof
 from typing import NamedTuple
 
+from nodes.gateway.sessions.store.unfetched import NO_USAGE
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.messages import Row
 from txstore.errors import BadRequest, ResultsLost, TooLarge
@@ -62,7 +63,8 @@ class ResultSet:
         self.on_page: Callable[[], None] = _do_nothing
         self.effects: Sequence[Effect] = () if result is None else result.effects  # what its statement has done
         self.is_materialized = False  # PostgreSQL too has all these effects before it returns the first row
-        self.on_end: Callable[[], object] | None = None  # runs once `has_run_to_end` holds
+        self.usage = NO_USAGE
+        self.on_fetch: Callable[[bool], None] | None = None  # gets `has_run_to_end` after each fetch
         self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
         self.keep_alive: Callable[[], Awaitable[object]] | None = None  # see `_keep_later_pages`
         self._set_rows([] if result is None else result.rows)
@@ -124,7 +126,7 @@ class ResultSet:
             return rows
         delivered = [row[:-1] for row in rows if self._unchanged is None or hash(row[-1]) in self._unchanged]
         if len(delivered) < len(rows):
-            self.on_end = None
+            self.on_fetch = None
         return delivered
 
     def _set_rows(self, rows: list[Row]) -> None:
@@ -162,8 +164,8 @@ class ResultSet:
 
     def release(self) -> None:
         """Frees the rows, if the client cannot ask for them any more."""
-        if self.on_end is not None and self.has_run_to_end:
-            self.on_end()
+        if self.on_fetch is not None:
+            self.on_fetch(self.has_run_to_end)
         if self.is_exhausted and not self.can_scroll:
             self._set_rows([])
 

@@ -35,6 +35,7 @@ from nodes.gateway.sessions.store.requests import Requester
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.gateway.sessions.store.temporary import TempSchema
 from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope, TransactionBlock, Transactions
+from nodes.gateway.sessions.store.unfetched import usage_of
 from nodes.gateway.statistics.table_scope import table_scope
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
@@ -127,6 +128,8 @@ class SessionRunner:
                 await self._user.check_now()  # the right may just have been granted
             transactions.check_writable(command)
         block = None if is_autocommit and not transactions.has_begun else transactions.current_block()
+        if block is not None and block.unfetched is not None:
+            block.unfetched.check_settings()
         # LOCK TABLE takes no snapshot, so the isolation level can still be set after it.
         if block is not None and command.tag != "LOCK":
             block.has_queried = True
@@ -182,6 +185,8 @@ class SessionRunner:
             rows.keep_alive = _KeepAlive(self._transactions.background, scope.snapshot, result.next).send
         rows.is_materialized = command.kind != CommandKind.READ or is_committed
         rows.is_cancellable = not rows.is_materialized
+        if (current := self._transactions.block) is not None and current.txn is not None:
+            rows.usage = usage_of(current.txn.last_bounds)
         return rows
 
     async def _fetch_page(

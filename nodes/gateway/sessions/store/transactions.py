@@ -28,6 +28,7 @@ from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.sessions.store.requests import Requester, decoded, priority_in
+from nodes.gateway.sessions.store.unfetched import UnfetchedPortals
 from nodes.gateway.tasks import Future, deadline_after
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
@@ -121,8 +122,7 @@ class TransactionBlock(ReadScope):
         self.abort_reason: StoreError | None = None  # why the store has ended the transaction
         self.savepoints: list[Savepoint] = []
         self.notify_actions: list[NotifyAction] = []
-        # This has the `created_at` of each portal whose query has had effects, until all its rows are fetched.
-        self.unfetched_portals: set[int] = set()
+        self.unfetched: UnfetchedPortals | None = None  # once a portal has computed rows ahead of time
 
 
 class Transactions:
@@ -227,7 +227,11 @@ class Transactions:
             txn = block.txn or await self._begin(block, planner.guess_shard(statement, self.user.account.id))
             if block.savepoints:
                 await self._prepare_savepoints(block, txn, statement)
-            return decoded(await self.interrupts.wait(self._call(txn, TxnOp.RUN, [statement])))
+            try:
+                return decoded(await self.interrupts.wait(self._call(txn, TxnOp.RUN, [statement])))
+            finally:  # an error of the statement may come from early effects too
+                if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
+                    block.unfetched.check_statement(txn.last_bounds)
         except StoreError as error:
             self._on_step_failed(block, error)
             raise command.locate_error(error) from None
@@ -237,13 +241,13 @@ class Transactions:
         """Returns whether the short path may run a statement as a step of this block (short_path.py).
 
         Such a step carries no savepoints, advisory locks, lock timeout, idempotency key or temporary schema, so the
-        session must have none. The caller checks that the block is READ COMMITTED.
+        session must have none, nor a portal of unfetched.py. The caller checks that the block is READ COMMITTED.
         """
         block = self.block
         settings = self.settings
         if block is None or block.is_read_only or block.savepoints or block.abort_reason or self.locks.is_in_use:
             return False
-        return not (
+        return block.unfetched is None and not (
             settings.timeouts_ms[guc.LOCK_TIMEOUT] or settings[guc.IDEMPOTENCY_KEY] or settings.context.temp_schema
         )
 
@@ -542,7 +546,8 @@ class Transactions:
             await self._call(block.txn, TxnOp.ROLLBACK_TO, [], str(savepoint.number))
             self.write_count += 1
         del block.notify_actions[savepoint.notify_actions :]
-        block.unfetched_portals -= {at for at in block.unfetched_portals if at > savepoint.created_at}
+        if block.unfetched is not None:
+            block.unfetched.roll_back_to(savepoint.created_at)
         block.is_failed = False
         return savepoint.created_at
 
