@@ -239,7 +239,7 @@ def has_ambiguous_writes(table: TableDef, code: list[TableDef]) -> bool:
     writers = {
         routine.name: routine.short_name
         for routine in code
-        if "\n LANGUAGE sql\n" in routines.head_of(routine.script) and routines.may_write(routine, table)
+        if " LANGUAGE sql" in routines.head_of(routine.script).splitlines() and routines.may_write(routine, table)
     }
     return len(set(writers.values())) < len(writers)
 

@@ -68,7 +68,7 @@ B SELECT typed(); SELECT char_length(n::varchar) FROM notes
 DO $$ BEGIN ASSERT 'now'::timestamptz = now() AND 'Now' :: time = localtime; END $$
 DO $$ BEGIN ASSERT timestamp 'now' = localtimestamp; END $$
 CREATE FUNCTION inlined() RETURNS BOOL LANGUAGE sql AS $$ SELECT now() = 'now' $$
-SELECT inlined() -- refused
+SELECT inlined()
 ALTER SEQUENCE seen_id_seq RESTART 50; SELECT currval('seen_id_seq'), lastval()
 INSERT INTO seen (who) VALUES ('next'); TRUNCATE seen RESTART IDENTITY; SELECT currval('seen_id_seq'), lastval()
 DROP TABLE notes
