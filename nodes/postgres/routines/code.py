@@ -631,7 +631,8 @@ class _Dependencies:
         self._work = work
         self._recorder = recorder
         self._outcome = outcome
-        code = [*code, *filter(None, map(database.entry_of, sorted(recorder.functions)))]  # dynamic SQL calls others
+        self._called = list(filter(None, map(database.entry_of, sorted(recorder.functions))))
+        code = [*code, *self._called]  # dynamic SQL calls others
         self._plan = outcome.plan
         self._discovery = outcome.discovery
         self._code = code
@@ -640,7 +641,9 @@ class _Dependencies:
         self._catches = any(routines.may_catch_violations(database.entries, script) for script in scripts)
         self._refusal: StoreError | None = None
         outcome.may_catch_lock_errors = any(map(routines.may_catch_lock_errors, scripts))
-        outcome.lock_timeout_ms = lock_timeout_ms(code, effects.assigned_values(database.connection, "lock_timeout"))
+        # No plan shows the call of a routine that another object needs, such as the function of a trigger.
+        active = [*self._called, *[routine for routine in code if database.entries.dependents(routine)]]
+        outcome.lock_timeout_ms = lock_timeout_ms(active, effects.assigned_values(database.connection, "lock_timeout"))
 
     def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
         """Extends the outcome's plan by what the run has reported, and decides whether the run is complete.
@@ -946,8 +949,8 @@ class _Dependencies:
         """Notes the tables whose later changes a cursor with this statement would see in PostgreSQL."""
         database = self._database
         plan = self._outcome.plan
-        called = list(filter(None, map(database.entry_of, self._recorder.functions)))
-        called += [routine for routine in self._code if plan.written and routines.returns_trigger(routine.script)]
+        triggers = [routine for routine in self._code if plan.written and routines.returns_trigger(routine.script)]
+        called = self._called + triggers
         tables = [stored.table for stored in plan.tables]
         plan.volatile_reads = [table.id for table in routines.read_by_volatile(database.entries, called, tables)]
 

@@ -262,6 +262,20 @@ def test_the_lock_timeout_of_code_ends_each_of_its_waits(server, database):
     assert not differences(server, database, script)
 
 
+def test_the_lock_timeout_of_a_function_that_is_not_called_ends_no_wait(server, connection):
+    connection.execute(f"""CREATE TABLE gates (id int PRIMARY KEY, n int); INSERT INTO gates VALUES (1, 0);
+        {function("hurry() RETURNS void", "BEGIN END", "SET lock_timeout = '1ms'")}""")
+    block = "DO $$ BEGIN IF false THEN PERFORM hurry(); END IF; UPDATE gates SET n = n + 1 WHERE id = 1; END $$"
+    with ThreadPoolExecutor(1) as pool, server.connect() as holder, server.connect() as watcher:
+        holder.execute("BEGIN; UPDATE gates SET n = 1 WHERE id = 1")
+        update = pool.submit(connection.execute, block)
+        waiting = f"SELECT pg_blocking_pids({connection.info.backend_pid})"
+        eventually(lambda: update.done() or watcher.execute(waiting).fetchone()[0])
+        holder.execute("COMMIT")
+        update.result(TIMEOUT_S)
+    assert connection.execute("SELECT n FROM gates").fetchone() == (2,)
+
+
 @pytest.mark.long
 def test_a_query_that_turns_out_to_write_keeps_its_random_values(connection):
     """It writes in a tenth of all calls, and would else in a hundredth. Chance fails one test in a billion."""
