@@ -25,6 +25,8 @@ def test_statements_between_fetches_see_no_early_effects(server, database):
         ROLLBACK TO s; FETCH ALL c; SELECT count(*) FROM notes; ROLLBACK TO s
         COMMIT -- refused
         ROLLBACK; TABLE notes
+        BEGIN; DECLARE c CURSOR FOR SELECT id FROM jobs WHERE noted(id) = 1; FETCH c; COMMIT -- refused
+        BEGIN; DECLARE c CURSOR FOR SELECT id FROM jobs WHERE noted(id) = 1; FETCH c; FETCH c; COMMIT
         {numbering}; FETCH c; SAVEPOINT s
         SELECT currval('serials') -- refused
         ROLLBACK TO s

@@ -40,8 +40,10 @@ _ONE_TABLE = re.compile(
     rf"from (?P<table>{_WORD}(?: \. {_WORD})?)(?: (?:as )?(?P<alias>{_WORD}))?? (?P<clauses>(?:where|order|for) .*)",
     re.S,
 )
+_CALL = re.compile(r'(\b(?!(where|and|or|not|in|any) )\w+|") \(')
 # This finds what may let other rows decide whether a row is in the result: a subquery, a limit, or a function call.
-_OTHER_ROWS = re.compile(r'\b(select|table|limit|offset|fetch)\b|(\b(?!(where|and|or|not|in|any) )\w+|") \(')
+_OTHER_ROWS = re.compile(rf"\b(select|table|limit|offset|fetch)\b|{_CALL.pattern}")
+_BEFORE_FILTERS = ("where", "having", "join", "distinct", "select")  # the last one begins a subquery
 # A digest needs an ordinary table, all of whose columns the user may read.
 (_MAY_READ_ROWS,) = split(
     "SELECT bool_and(relkind = 'r' AND has_table_privilege(oid, 'SELECT')) FROM pg_class WHERE oid = to_regclass($1)"
@@ -128,12 +130,22 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
     if session.transactions.current_block().is_explicit:
         await _refuse_session_locks(session, cursor.rows)
     cursor.rows.can_scroll = can_scroll
+    cursor.rows.has_call_in_filter = bool(cursor.rows.effects) and _has_call_in_filter(query.sql)
     if digested is not None:
         cursor.rows.hide_digests()
         cursor.declared_under = session.settings.context, session.settings.times
         cursor.digest_query = digested.only_digests.with_casts(casts)
     await session.retain_portal(name, cursor)
     return ResultSet("DECLARE CURSOR")
+
+
+def _has_call_in_filter(sql: str) -> bool:
+    """Returns whether a query may call a function for a row that it then leaves out."""
+    if len(sql) > MAX_REREAD_CHARACTERS:
+        return True
+    words = [token.text for token in tokenize(sql)]
+    starts = [index for index, word in enumerate(words) if index and word in _BEFORE_FILTERS]
+    return bool(starts) and _CALL.search(" ".join(words[starts[0] :])) is not None
 
 
 async def _refuse_session_locks(session: SqlSession, rows: ResultSet) -> None:

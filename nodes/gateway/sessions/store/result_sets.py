@@ -63,6 +63,7 @@ class ResultSet:
         self.on_page: Callable[[], None] = _do_nothing
         self.effects: Sequence[Effect] = () if result is None else result.effects  # what its statement has done
         self.is_materialized = False  # PostgreSQL too has all these effects before it returns the first row
+        self.has_call_in_filter = False  # so rows that it leaves out after its last one may have had effects
         self.usage = NO_USAGE
         self.on_fetch: Callable[[bool], None] | None = None  # gets `has_run_to_end` after each fetch
         self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
@@ -87,7 +88,8 @@ class ResultSet:
     @property
     def has_run_to_end(self) -> bool:
         """Returns whether PostgreSQL would have had all effects of the statement by now."""
-        return self.is_exhausted or (self.is_materialized and self._fetched > 0)
+        is_at_end = self._is_after_last if self.has_call_in_filter else self.is_exhausted
+        return is_at_end or (self.is_materialized and self._fetched > 0)
 
     @property
     def cursor(self) -> bytes:
@@ -175,9 +177,9 @@ class ResultSet:
         async def next_page(_: bytes) -> Result:
             nonlocal count
             rows = await self.next_batch(count) if count else []
-            self.release()
             count -= len(rows)
             self._is_after_last |= count > 0 and self.is_exhausted
+            self.release()
             return Result(rows=rows, next=b"more" if count and not self.is_exhausted else b"")
 
         return self._fetch(next_page)
