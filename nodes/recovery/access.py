@@ -26,7 +26,6 @@ from nodes.sql.schema import (
     Image,
     TableDef,
     TableLifetime,
-    as_change,
     definition_id,
 )
 from nodes.sql.shard_map import ShardMap
@@ -135,7 +134,7 @@ def later_definitions(engines: list[SqliteEngine], writes: list[Write], ts: int)
     last = {lifetime.table.id: lifetime.table for engine in engines for lifetime in engine.lifetimes()}
     for at, entry in writes:
         if not isinstance(entry, CommitTxn) and entry.ddl is not None:
-            change = as_change(entry.ddl)
+            change = entry.ddl
             versions |= {(id, last[id].version, True): (at, last[id]) for id in change.dropped if id in last}
             versions |= {(table.id, table.version, False): (at, table) for table in change.put}
             last |= {table.id: table for table in change.put}

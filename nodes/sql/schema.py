@@ -554,10 +554,6 @@ class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
 NO_LAYER = CatalogLayer()
 
 
-def as_change(ddl: Change) -> Change:
-    return ddl
-
-
 class LockMode(StrEnum):
     """The mode of a lock in a plan. The first five are those of multiple granularity locking (nodes/core/locks.py)."""
 

@@ -7,6 +7,7 @@ has committed.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -192,7 +193,7 @@ class OutcomeHead(msgspec.Struct, array_like=True):
 
 
 encode = msgspec.msgpack.Encoder().encode
-_decode_shard_entry: Any = msgspec.msgpack.Decoder(ShardEntry).decode
+_decode_shard_entry: Callable[[bytes], ShardEntry] = msgspec.msgpack.Decoder(ShardEntry).decode
 decode_coordinator_entry: Any = msgspec.msgpack.Decoder(CoordinatorEntry).decode
 decode_decision: Any = msgspec.msgpack.Decoder(DecideTxn).decode
 decode_outcome: Any = msgspec.msgpack.Decoder(OutcomeRecord).decode
@@ -200,15 +201,13 @@ decode_outcome_head: Any = msgspec.msgpack.Decoder(OutcomeHead).decode
 
 
 def decode_shard_entry(data: bytes) -> ShardEntry:
-    """Raises msgspec.DecodeError unless the data is an entry of this version or an earlier one."""
-    entry: ShardEntry
+    """Decodes an entry of this version or an earlier one. Raises msgspec.DecodeError for other data."""
     try:
-        entry = _decode_shard_entry(data)
+        return _decode_shard_entry(data)
     except msgspec.ValidationError:
         if (converted := converted_prepare(data)) is None:
             raise
-        entry = _decode_shard_entry(converted)
-    return entry
+        return _decode_shard_entry(converted)
 
 
 def decode_prepared(record: bytes) -> PrepareTxn:

@@ -48,7 +48,6 @@ from nodes.sql.schema import (
     SequenceState,
     TableDef,
     TableOrigin,
-    as_change,
     definition_id,
 )
 from nodes.sql.sequences import definition_of
@@ -85,7 +84,7 @@ class PlannedChange(msgspec.Struct, array_like=True):
 
     @property
     def change(self) -> Change:
-        return Change(0) if self.fragment is None or self.fragment.ddl is None else as_change(self.fragment.ddl)
+        return Change(0) if self.fragment is None or self.fragment.ddl is None else self.fragment.ddl
 
     @property
     def contended_locks(self) -> list[Lock]:
