@@ -461,7 +461,7 @@ class CodeExecutor(ExternalExecutor):
             if preview is not None:  # losing a race for a row must not lead to whole tables
                 self._narrow_runs = preview.narrow_runs
             return True
-        with_rows, has_lock_error = await self._read_scans(run)
+        with_rows, has_lock_error = await self._read_nested_scans(run)
         if has_lock_error:
             self._keep_readings_before(run, with_rows)
             return True
@@ -500,7 +500,7 @@ class CodeExecutor(ExternalExecutor):
         self._unlocked_reads = ShardReads(reads.statements, reads.access, reads.user, reads.deadline)
         self._unlocked_reads.searches = preview.snapshot
         try:
-            await self._read_scans(run)
+            await self._read_nested_scans(run)
             await self._add_rows(run.result.dependent_reads)
         finally:
             self._unlocked_reads = None
@@ -561,7 +561,7 @@ class CodeExecutor(ExternalExecutor):
         self._clock_readings = self._clock_readings[:kept]
         return max(run.readings_before_scans) > kept
 
-    async def _read_scans(self, run: CodeResult) -> tuple[list[int], bool]:
+    async def _read_nested_scans(self, run: CodeResult) -> tuple[list[int], bool]:
         """Reads the run's scans, one nested statement after the other.
 
         Returns the numbers of those that may have found rows, and whether it has stopped at a failed lock that the code
