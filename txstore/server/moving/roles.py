@@ -133,6 +133,7 @@ class RolePlan:
         self._source_roles = source_roles
         self._copied = [role for role in source_roles if not role.is_superuser]
         self.admin = self._store_roles[ADMIN].name
+        self.store_superusers = {role.name for role in self._store_roles.values() if role.is_superuser}
         self._names = {role.name: self.admin for role in source_roles if role.is_superuser}
         self._database = database
         with store.operator_client() as cluster:
@@ -151,11 +152,13 @@ class RolePlan:
         self._new = [role for role in self._copied if self._names[role.name] not in self._existing]
 
     def name_of(self, source_name: str) -> str | None:
-        """Returns the name in the store, or None for a predefined role that the store lacks."""
+        """Returns the name in the store, or None for a predefined role that the store lacks, or for an obstacle."""
+        if source_name in self._unmapped:
+            return None
         return source_name if source_name in _SHARED else self._names.get(source_name)
 
     def is_in_store(self, source_name: str) -> bool:
-        return source_name in _SHARED or self._names.get(source_name) in self._existing
+        return source_name in _SHARED or self.name_of(source_name) in self._existing
 
     def obstacles(self) -> list[Finding]:
         """Returns what the operator must settle before the roles can be created."""

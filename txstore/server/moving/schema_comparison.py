@@ -7,18 +7,20 @@ differently after it has read its own text. So if two texts differ, the store pa
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import takewhile
 from typing import Any
 
 from txstore.client import Cluster, Transaction
+from txstore.client.pages import next_cursor, page_request
 from txstore.errors import StoreError
 from txstore.protocol import lexer
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import PAGE_ROWS, Request, Statement
 from txstore.server.moving import schema, settings
 from txstore.server.moving.access import TIMEOUT_S, mover_statement
 from txstore.server.moving.definitions import Definition, read_definitions
 from txstore.server.moving.roles import RolePlan, read_roles
+from txstore.server.moving.source import locks
 from txstore.server.moving.source.address import Connection, source_errors
 
 SHOWN_CHARACTERS = 100  # of a property
@@ -26,6 +28,8 @@ _SHOWN_BEFORE = 30  # the characters before the first one that differs
 _PARSES = 3  # a text no longer changes after so many rounds of parsing and printing
 _VERSION_16 = 160000  # the first that stores the locale of ICU as a language tag
 _VERSION_17 = 170000  # the first with the privilege MAINTAIN
+
+_SYNONYMS = {"posix": "C", "c.utf8": "C.UTF-8", "c.utf-8": "C.UTF-8"}
 
 _EXPRESSIONS = ("default", "condition", "check", "expressions")
 _STATEMENTS = ("query", "SQL definition")
@@ -49,21 +53,29 @@ class SchemaComparison:
         source_roles = read_roles(conn)
         self._roles = RolePlan(source_roles, database)
         self._users = [role.name for role in source_roles if role.may_log_in and self._roles.is_in_store(role.name)]
-        self._behavior = settings.of_source(conn)
-        with source_errors():
+        # Printing a definition locks its tables until the rollback.
+        with locks.brief_waits(conn), source_errors(), conn.transaction(force_rollback=True):
+            self._behavior = settings.of_source(conn)
             self._at_source = read_definitions(conn.execute)
 
     def differences(self, ts: int) -> list[str]:
         """Compares the schema with the one that the store has at `ts`. Raises a StoreError."""
 
-        def ask_store(sql: str) -> Sequence[Sequence[Any]]:
+        def ask_store(sql: str) -> Iterator[list[Any]]:
             request = Request([self._statement(sql)], round(TIMEOUT_S * 1000), as_of=str(ts))
-            return self._cluster.submit(request).results[0].rows
+            cursor = ""
+            while True:
+                reply = self._cluster.submit(page_request(request, PAGE_ROWS, cursor))
+                yield from reply.results[0].rows
+                if not (cursor := next_cursor(request, reply)):
+                    return
 
         at_source = self._comparable(self._at_source, is_source=True)
         in_store = self._comparable(read_definitions(ask_store), is_source=False)
         lonely = at_source.keys() ^ in_store.keys()
         behavior = settings.of_store(self._cluster, self._database)
+        if _plain_locale(behavior.locale) == _plain_locale(self._behavior.locale):
+            behavior.locale = self._behavior.locale
         lines = settings.differences(self._behavior, behavior, self._roles.name_of, self._users)
         for label, definition in sorted((in_store | at_source).items()):
             if label not in lonely:
@@ -94,7 +106,10 @@ class SchemaComparison:
         return comparable
 
     def _role(self, name: str, is_source: bool) -> str:
-        return (self._roles.name_of(name) or name) if is_source else name
+        """All superusers count as one, since the store gives their objects to its built-in role."""
+        if is_source:
+            return self._roles.name_of(name) or name
+        return self._roles.admin if name in self._roles.store_superusers else name
 
     def _privileges(self, grants: list[list[Any]], is_source: bool) -> Iterator[str]:
         for grantee, privilege, is_grantable, *default in grants:
@@ -136,17 +151,16 @@ class SchemaComparison:
                 txn.submit([self._statement(f"CREATE SCHEMA {_TRIAL_SCHEMA}")])
                 txn.savepoint("empty")
                 for _ in range(_PARSES):
-                    (ours, our_text), (theirs, their_text) = [self._parse(txn, text) for text in texts]
-                    texts = [our_text, their_text]
-                    if ours == theirs:
-                        break
+                    parsed = [self._parse(txn, text) for text in texts]
+                    texts = [printed for _, printed in parsed]
+                    if len({tree for tree, _ in parsed}) == 1:
+                        txn.rollback()
+                        return []
                 txn.rollback()
         except StoreError as error:
             if not schema.is_refusal(error):
                 raise
             return values  # a text needs something that the store lacks
-        if ours == theirs:
-            return []
         return texts if name == "query" else values
 
     def _parse(self, txn: Transaction, text: str) -> tuple[str, str]:
@@ -160,6 +174,16 @@ class SchemaComparison:
         ((tree, printed),) = txn.submit([self._statement(_PARSED)])[0].rows
         txn.rollback_to("empty")
         return _SPELLING.sub("", str(tree)), str(printed)
+
+
+def _plain_locale(locale: dict[str, str]) -> dict[str, str]:
+    """Gives one form to the locales that sort by code points, since a move of 0.5.0 has the built-in ones."""
+    names = {option: _SYNONYMS.get(name.lower(), name) for option, name in locale.items()}
+    if names["locale_provider"] == "builtin":
+        return {"characters": names["builtin_locale"]}
+    if names["locale_provider"] == "libc" and names["lc_collate"] in ("C", "C.UTF-8"):
+        return {"characters": names["lc_ctype"]}
+    return locale
 
 
 def _text(value: Any) -> str:

@@ -51,7 +51,6 @@ class Verification:
     def __init__(self, order: Order, record: Record, progress: Progress) -> None:
         self.order = order
         self._record = record
-        self._outdated: set[str] = set()
         self._schema_differences: list[str] = []
         self._progress = progress
         self._results: dict[str, TableComparison] = {}
@@ -72,7 +71,7 @@ class Verification:
             if is_transient(error):
                 raise
             return Answer(self.order.id, False, [one_line(f"The two sides could not be compared: {error}.")])
-        if self._outdated and self._rounds < MAX_ROUNDS:
+        if any(result.is_outdated for result in self._results.values()) and self._rounds < MAX_ROUNDS:
             return None
         comparison = Comparison(list(self._results.values()), self._schema_differences)
         self._record_differences(comparison)
@@ -107,14 +106,13 @@ class Verification:
         sides = (point.snapshot, self._record.cluster, self._record.database, point.ts)
         tables = list(filter(self._is_due, catalog.list_tables(point.snapshot)))
         views = [view.table for view in catalog.materialized_views(point.snapshot) if view.is_populated]
-        results = compare(*sides, tables, self._show).tables
-        if self._rounds > 1:  # `compare` takes the tables of earlier rounds for strangers in the store
-            results = [result for result in results if result.table in self._outdated]
+        # `compare` takes the tables of earlier rounds for strangers in the store.
+        results = [result for result in compare(*sides, tables, self._show).tables if self._is_due(result.table)]
         results += [compare_view(*sides, view, self._show) for view in filter(self._is_due, views)]
         return Comparison(results, differences)
 
-    def _is_due(self, table: Table) -> bool:
-        return self._rounds == 1 or str(table) in self._outdated
+    def _is_due(self, table: Table | str) -> bool:
+        return str(table) not in self._results or self._results[str(table)].is_outdated
 
     def _show(self, step: str, rows: int) -> None:
         if self._is_cancelled:
@@ -127,7 +125,6 @@ class Verification:
         # An outdated table that has no new result was dropped meanwhile.
         self._results = {name: result for name, result in self._results.items() if not result.is_outdated}
         self._results |= {result.table: result for result in comparison.tables}
-        self._outdated = {result.table for result in comparison.tables if result.is_outdated}
 
     def _record_differences(self, comparison: Comparison) -> None:
         """A table that could not be compared keeps its earlier verdict."""

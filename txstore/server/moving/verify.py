@@ -29,6 +29,7 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading
 from txstore.server.moving.changes import Table
 from txstore.server.moving.columns import source_columns
+from txstore.server.moving.errors import MoveError, SchemaChanged, is_transient
 from txstore.server.moving.source import views
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.snapshots import SnapshotOutdated, copy_rows
@@ -151,6 +152,10 @@ def compare_view(
             return _Comparer(partial(views.read_rows, snapshot), cluster, database, ts, view, show).run()
     except BadRequest as error:  # the store lacks the view, a column, or the rows
         return TableComparison(str(view), obstacle=f"the store reports: {error.info.message}")
+    except MoveError as error:
+        if is_transient(error):
+            raise
+        return TableComparison(str(view), obstacle=str(error))
 
 
 class _Summary(NamedTuple):
@@ -191,7 +196,7 @@ class _Comparer:
             store_rows, store_sums = self._add_up(Side.STORE)
             buckets = sorted({bucket for bucket, _ in source_sums.items() ^ store_sums.items()})
             differences = self._differences(set(buckets[:MAX_NAMED_ROWS])) if buckets else []
-        except SnapshotOutdated:
+        except SnapshotOutdated, SchemaChanged:  # after the cutover, the mover may have altered the table
             obstacle = "the source has truncated or rewritten it meanwhile: verify again"
             return TableComparison(name, obstacle=obstacle, is_outdated=True)
         differing_rows = len(differences) + len(buckets[MAX_NAMED_ROWS:])

@@ -36,7 +36,7 @@ __all__ = ["Begin", "ChangeStream", "Commit", "Event", "Reached"]
 
 _PING_S = 0.04
 _REPEAT_REACHED_S = 1.0
-_SHORTEST_RUN_S = 2.0  # between two restarts
+_SHORTEST_RUN_S = 5.0  # between two restarts
 _RUN_PER_RESTART = 20  # a restart reads the log that the slot keeps, so a slow one is rare
 _POSTPONED_S = 30.0
 _DATA = ord("w")
