@@ -11,6 +11,7 @@ from typing import Any
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from tests.e2e.moving.moves import ADD_NOTE, Move, output_of, stop
 from tests.e2e.moving.rehearsal.testbed import Connection
@@ -291,6 +292,24 @@ def test_a_role_of_the_same_name_gains_nothing_unless_it_is_mapped(
                 has_sequence_privilege('staff', 'unused', 'SELECT')"""
             assert in_store(other, rights) == [(False, False, True)]
             assert "The schema: equal" in other.run("verify")
+
+
+@pytest.mark.long
+def test_an_ordinary_mover_copies_views_and_its_privileges_may_be_revoked_in_the_store(move: Move) -> None:
+    move.source.execute(f"""CREATE ROLE keeper LOGIN;
+        CREATE ROLE mover LOGIN REPLICATION IN ROLE keeper, pg_read_all_stats;
+        GRANT SET ON PARAMETER session_replication_role TO mover;
+        ALTER DATABASE {move.database} OWNER TO keeper; GRANT ALL ON DATABASE {move.database} TO mover;
+        ALTER TABLE notes OWNER TO keeper; ALTER SEQUENCE unused OWNER TO keeper;
+        SET ROLE keeper; {VIEWS}; RESET ROLE""")
+    move.address = make_conninfo(move.address, user="mover")
+    move.follow()
+    move.store.execute(f"REVOKE ALL ON DATABASE {move.database} FROM mover")
+    assert "public.closing: equal, 1 row" in move.run("verify")
+    move.run("cutover", "--yes")
+    move.store.execute(ADD_NOTE)
+    assert "The schema: equal" in move.run("verify")
+    assert move.at_source("SELECT last_value FROM notes_id_seq") >= [(3,)]
 
 
 # -- verify

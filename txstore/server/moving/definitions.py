@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 from txstore.server.moving.source.catalog import USER_RELATIONS, USER_SCHEMAS
 from txstore.server.moving.source.names import NAME_PREFIX
 
+DATABASE = "the database"  # is its label
+
 
 class Definition(NamedTuple):
     """Describes an object. It belongs to the `parent`, and its expressions may use the FROM clause `scope`."""
@@ -58,7 +60,7 @@ types AS (
 
 # Each row has an object's label, its parent's label, its scope, and its properties.
 _QUERIES = f"""
-SELECT 'the database', '', '', json_build_object(
+SELECT '{DATABASE}', '', '', json_build_object(
     {_rights("'d'", "datdba", "datacl")}, 'comment', shobj_description(oid, 'pg_database'))
 FROM pg_database WHERE datname = current_database();
 

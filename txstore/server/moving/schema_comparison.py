@@ -18,7 +18,7 @@ from txstore.protocol import lexer
 from txstore.protocol.requests import PAGE_ROWS, Request, Statement
 from txstore.server.moving import schema, settings
 from txstore.server.moving.access import TIMEOUT_S, mover_statement
-from txstore.server.moving.definitions import Definition, read_definitions
+from txstore.server.moving.definitions import DATABASE, Definition, read_definitions
 from txstore.server.moving.roles import RolePlan, read_roles
 from txstore.server.moving.source import locks
 from txstore.server.moving.source.address import Connection, source_errors
@@ -49,9 +49,9 @@ class SchemaComparison:
         self._cluster = cluster
         self._database = database
         self._version = conn.info.server_version
-        self._mover = conn.info.user
         source_roles = read_roles(conn)
         self._roles = RolePlan(source_roles, database)
+        self._mover = self._role(conn.info.user, is_source=True)
         self._users = [role.name for role in source_roles if role.may_log_in and self._roles.is_in_store(role.name)]
         # Printing a definition locks its tables until the rollback.
         with locks.brief_waits(conn), source_errors(), conn.transaction(force_rollback=True):
@@ -98,7 +98,9 @@ class SchemaComparison:
             if "owner" in properties:
                 properties["owner"] = self._role(properties["owner"], is_source)
             if "privileges" in properties:
-                properties["privileges"] = set(self._privileges(properties["privileges"] or [], is_source))
+                # The guide advises to drop the mover's role in the store, or at least these privileges.
+                ignored = self._mover if label == DATABASE and properties["owner"] != self._mover else None
+                properties["privileges"] = set(self._privileges(properties["privileges"] or [], is_source, ignored))
             if self._version < _VERSION_16:
                 properties.pop("language tag", None)
             if label not in tools:
@@ -111,12 +113,12 @@ class SchemaComparison:
             return self._roles.name_of(name) or name
         return self._roles.admin if name in self._roles.store_superusers else name
 
-    def _privileges(self, grants: list[list[Any]], is_source: bool) -> Iterator[str]:
+    def _privileges(self, grants: list[list[Any]], is_source: bool, ignored: str | None) -> Iterator[str]:
         for grantee, privilege, is_grantable, *default in grants:
             name = self._role(grantee, is_source)
-            # The store lacks most predefined roles, and the guide advises to drop the mover's.
-            is_left_out = is_source and (grantee == self._mover or grantee.startswith("pg_"))
-            if name == self._roles.admin or (is_left_out and not self._roles.is_in_store(grantee)):
+            is_predefined = grantee.startswith("pg_")  # the store lacks most of these
+            is_left_out = (is_predefined or name == self._mover) and is_source and not self._roles.is_in_store(grantee)
+            if is_left_out or name in (self._roles.admin, ignored):
                 continue
             if privilege == "MAINTAIN" and self._version < _VERSION_17:
                 continue

@@ -38,7 +38,7 @@ class MatchingPoint(NamedTuple):
 
 
 Match = Callable[[ExitStack], MatchingPoint | None]
-"""Finds a matching point, whose snapshot it adds to the stack. It returns None if the order is withdrawn meanwhile."""
+"""Finds a matching point, whose snapshot it adds to the stack. It returns None if there is none at present."""
 
 
 class Verification:
