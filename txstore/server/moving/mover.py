@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import NamedTuple
@@ -609,8 +609,10 @@ class _Attempt:
         if not self._follow_until(exported.lsn, Action.VERIFY):
             return None
         self._rereader.reread_from(snapshot)
-        with suppress(SourceUnavailable):  # the comparison finds the view outdated too, and takes another round
+        try:
             self._views.copy_from(snapshot)
+        except SourceUnavailable:  # a REFRESH has come between, so the next step takes a newer snapshot
+            return None
         ts = dump.now(self._cluster)
         sequences = catalog.read_sequences(self._control)
         in_store = {(value.schema, value.name) for value in reading.read_sequences(self._cluster, self._database)}
