@@ -296,6 +296,7 @@ def test_verify_names_the_falsified_rows_and_a_replacement_repairs_them(twins: T
         "public.tags: DIFFERENT, 5 rows at the source and 5 in the store",
         "  (tag = 'a', weight = '1.0'): the source has it 3 times, and the store 2 times",
         "  (tag = 'a', weight = '1.00'): the source has it 0 times, and the store 1 time",
+        "The schema: equal",
         "The two sides differ in 2 of 2 tables.",
     ]
     twins.application.execute("UPDATE notes SET body = repeat('x', 1000)")
