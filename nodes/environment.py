@@ -47,7 +47,7 @@ class Environment(Protocol):
 class JournalWriter(Protocol):
     """The driver writes to the journal through this interface (nodes/storage/journal.py).
 
-    Each submitted batch gets a *ticket*, a rising number. The node calls the driver's `on_durable(ticket)` when the
+    Each submitted batch gets a *ticket*, a rising number. The node calls `Outbox.on_durable(ticket)` when the
     batch is on the disk. `durable` is the highest such ticket.
     """
 

@@ -1,7 +1,7 @@
 """Defines the interface between a state machine and its host.
 
 A machine does no I/O. It asks its host to propose entries, send messages, and obtain read indexes and timestamps. The
-host is the group's driver (nodes/replicas/driver.py) or a test.
+host is a `Group` (nodes/replicas/group.py) or a test.
 """
 
 from __future__ import annotations

@@ -132,7 +132,7 @@ class StoppedReplica:
         if self.store.applied < slot < first.slot:
             raise UnusableReplica("it has lost its store in a move")
         if isinstance(self.store, SqliteEngine):
-            # The log of a split's child begins after CHILD_BASE_SLOT (`with_child_base` in nodes/replicas/driver.py).
+            # The log of a split's child begins after CHILD_BASE_SLOT (`with_child_base` in nodes/replicas/loader.py).
             base = [Compacted(CHILD_BASE_SLOT, 0)] if first.slot == CHILD_BASE_SLOT else []
             self.apply(self._raft_entries(node, [*base, *records], slot))
         else:

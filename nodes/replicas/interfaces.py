@@ -58,7 +58,7 @@ class LocalPlacement(Journaled, Protocol):
 
 
 class Replica(Host, Protocol):
-    """One group's replica on this node, as the jobs see it. `Group` in driver.py implements it."""
+    """One group's replica on this node, as the jobs see it. `Group` in group.py implements it."""
 
     code: int
     log: ReplicatedLog

@@ -13,7 +13,9 @@ from __future__ import annotations
 from typing import Any, cast
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.engine import Engine, Store, StoreBlocked
+from nodes.core.engine import CHILD_BASE_SLOT, Engine, Store, StoreBlocked
+from nodes.core.membership import ReplicaAdded
+from nodes.core.raft.messages import Compacted
 from nodes.messages import LogReset, encode_record
 from nodes.recorders.activity import EventKind
 from nodes.replicas.interfaces import LocalNode, Replica
@@ -96,6 +98,17 @@ class ReplicaLoader:
                 driver.stores.quarantine(name)
 
         driver.in_thread(quarantine, done)
+
+
+def with_child_base(records: list[Any]) -> list[Any]:
+    """Returns a replica's journal records, ready for its log.
+
+    The log of a split's child begins after CHILD_BASE_SLOT, which stands for the rows that it inherits
+    (nodes/core/engine.py). The journal has only the ReplicaAdded for that, so a Compacted is put in front.
+    """
+    if any(isinstance(record, ReplicaAdded) and record.slot == CHILD_BASE_SLOT for record in records):
+        records = [Compacted(CHILD_BASE_SLOT, 0), *records]
+    return records
 
 
 def create_system_tables(store: Store) -> None:

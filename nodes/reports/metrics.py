@@ -16,7 +16,8 @@ from nodes import compiled
 from nodes.network.transport import Transport
 from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.reports.status import in_doubt_summary
 from nodes.sql.schema import entry_id
 from nodes.storage.journal import Journal

@@ -47,7 +47,8 @@ from nodes.core.membership import Members, NodeDescriptor
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.recorders.activity import merged_events, merged_series
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.storage.journal import Journal
 from txstore.protocol.ids import node_name
 

@@ -26,7 +26,8 @@ from nodes.postgres.catalog.database import table_oid
 from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.recorders.passwords import without_password
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.sql.schema import EntryKind, entry_id
 from nodes.workers.tasks import MeasureTables
 from txstore.errors import ReplicaStopped, StoreError, TransactionAborted

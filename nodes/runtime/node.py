@@ -426,7 +426,7 @@ class Node:
         for callback in saved:
             callback()
         if self.driver is not None:
-            self.driver.on_durable(ticket)
+            self.driver.outbox.on_durable(ticket)
 
     # -- the fan-out's host interface
 

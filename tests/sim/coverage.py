@@ -27,7 +27,8 @@ from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.gateway.attempt import Attempt, AttemptState
 from nodes.core.txn.messages import Execute, Finish, RefusalCause
 from nodes.core.txn.participant.draining import Drain
-from nodes.core.txn.participant.execution import EndTxnBatcher, Participant
+from nodes.core.txn.participant.end_batching import EndTxnBatcher
+from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS, InDoubtResolver
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
@@ -46,7 +47,8 @@ from nodes.messages import GatewayStatusResponse, LogReset, decode_record
 from nodes.replicas import deleted_shards
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.disk_monitor import DiskMonitor
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import LeaderRebalancer

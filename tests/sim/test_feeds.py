@@ -16,7 +16,7 @@ from nodes.constants import Constants
 from nodes.core.entry import Entry
 from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.watches import Watches
-from nodes.replicas import driver
+from nodes.replicas.group import Group
 from nodes.sql import feed
 from tests.sim.actors import TIMEOUT_MS, Actor, ActorRunner
 from tests.sim.checks.reference_model import Violation
@@ -201,14 +201,14 @@ def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.long
 def test_the_followers_of_a_node_apply_one_large_entry_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     applied = Counter[object]()
-    apply = driver.Group._apply
+    apply = Group._apply
 
-    def counting(self: driver.Group, entries: list[Entry]) -> None:
+    def counting(self: Group, entries: list[Entry]) -> None:
         if not self.log.is_leader and self.group != "s0":
             applied[self.driver, self.driver.now] += sum(len(each.data) > 100 for each in entries)
         apply(self, entries)
 
-    monkeypatch.setattr(driver, "LARGE_ENTRY_BYTES", 100)
-    monkeypatch.setattr(driver.Group, "_apply", counting)
+    monkeypatch.setattr("nodes.replicas.group.LARGE_ENTRY_BYTES", 100)
+    monkeypatch.setattr(Group, "_apply", counting)
     FeedRun(0, "partition").check()
     assert max(applied.values()) == 1

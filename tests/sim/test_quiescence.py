@@ -13,7 +13,7 @@ from nodes.core.raft.messages import Heartbeat, TimeoutNow
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.messages import NodeHeartbeat, SplitRequest
 from nodes.replicas import quiescence
-from nodes.replicas.driver import Group
+from nodes.replicas.group import Group
 from nodes.replicas.splitter import RETRY_TICKS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep

@@ -9,7 +9,7 @@ import pytest
 from nodes.constants import Constants
 from nodes.core.membership import without
 from nodes.messages import MembersAnnouncement
-from nodes.replicas.driver import Group
+from nodes.replicas.group import Group
 from tests.sim import coverage
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.faults import FAULT_PHASE

@@ -107,15 +107,15 @@ def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> Non
     with lockstep(*TABLE, drain_timeout_ms=1) as cluster:
         client = Client(cluster, 1)
         leader = cluster.leader_of("s1")
-        send = client.driver._send
-        client.driver._send = lambda *to: None if type(to[2]) is Decide else send(*to)  # type: ignore[method-assign,assignment]
+        send = client.driver.outbox.send
+        client.driver.outbox.send = lambda *to: None if type(to[2]) is Decide else send(*to)  # type: ignore[method-assign,assignment]
         responses = start(client, f"UPDATE t SET n = n + 1 WHERE id IN ({ids_on(1)[0]}, {ids_on(2)[0]})")
         cluster.request_split("s1")
         cluster.run_until(lambda: leader.machine.leadership.drain.state == DrainState.DRAINING)
         assert client.rows(f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[1]}", timeout_ms=1_000) == []
         assert not responses
         assert leader.machine.state.split is None
-        del client.driver._send
+        del client.driver.outbox.send
         cluster.split("s1")
         assert rows(client, TOTAL) == [[ROWS, SUM + 3]]
 

@@ -12,7 +12,8 @@ from nodes.constants import Constants
 from nodes.core.txn.messages import Finish
 from nodes.core.txn.participant.state import FLUSH_TICKS
 from nodes.core.txn.participant.state_machine import Shard
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.sql.schema import Fragment
 from tests.nodes.core.txn.fakes import execute
 from tests.sim.env.timeline import MS, SECOND

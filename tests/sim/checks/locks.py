@@ -24,7 +24,7 @@ from nodes.core.txn.messages import Wound
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn
 from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
 from nodes.core.txn.participant.lock_planning import planned_locks
-from nodes.replicas.driver import Group
+from nodes.replicas.group import Group
 from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, TEXT, TableDef
 from tests.sim.checks.lock_tree import holds, is_prefix, lock_paths, may_write

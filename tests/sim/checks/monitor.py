@@ -16,7 +16,8 @@ from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry, is_spill
 from nodes.gateway.gateway import Gateway
 from nodes.recorders.trace import AttemptRecord
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from tests.sim.checks import splits
 from tests.sim.checks.clocks import ClockMonitor
 from tests.sim.checks.locks import POLL_INTERVAL, LockMonitor

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.reads import LeaderRead, Rows
-from nodes.replicas.driver import Driver, Group
+from nodes.replicas.driver import Driver
+from nodes.replicas.group import Group
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.workers.tasks import decode_rows

@@ -5,7 +5,7 @@ reference_model.py checks the logs of a shard and its children, and snapshots.py
 
 from __future__ import annotations
 
-from nodes.replicas.driver import Group
+from nodes.replicas.group import Group
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim.checks.history import MIN_TIMEOUT_SHARE, check_engine
 from tests.sim.checks.reference_model import SPLITS, ReferenceModel, require

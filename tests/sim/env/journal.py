@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from nodes.core.replicated_log import LogPosition, Timing
 from nodes.replicas.compaction import read_records
-from nodes.replicas.driver import with_child_base
+from nodes.replicas.loader import with_child_base
 from nodes.storage.journal import MAX_OBSOLETE_SEGMENTS, RETRY_S, Journal
 from nodes.storage.segments import Segment
 from tests.sim.checks.reference_model import Violation, require
@@ -184,7 +184,7 @@ class SimJournal(Journal):
             self._check_readable()
         driver = self._process.driver
         assert driver is not None, "a journal belongs to a running driver"
-        driver.on_durable(self.durable)
+        driver.outbox.on_durable(self.durable)
         self._begin()
 
     def _on_reported_durable(self, ticket: int) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from nodes.core.txn.gateway.attempt import Attempt
-from nodes.core.txn.participant.execution import Participant, StepRunner
+from nodes.core.txn.participant.execution import Participant
+from nodes.core.txn.participant.steps import StepRunner
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.gathering import GatherExecutor

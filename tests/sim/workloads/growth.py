@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from nodes.replicas.driver import Group
+from nodes.replicas.group import Group
 from tests.sim.checks import splits
 from tests.sim.env.cluster import NODES, SimProcess
 from tests.sim.env.timeline import MS, SECOND

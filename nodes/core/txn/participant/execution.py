@@ -5,8 +5,8 @@ changed rows. The leader takes locks twice: from the plan before the evaluation,
 to wait for a lock, it evaluates again. A one-shard request then asks the oracle and appends CommitTxn, while a
 participant in a two-phase commit appends PrepareTxn. An answer that needs no entry waits for a read index.
 
-`Participant` drives a transaction through the states in active_txn.py. `StatementRunner` evaluates for it, `StepRunner`
-handles the steps of interactive transactions, and `EndTxnBatcher` proposes the entries. To *wound* a transaction is to
+`Participant` drives a transaction through the states in active_txn.py. evaluation.py evaluates for it, steps.py handles
+the steps of interactive transactions, and end_batching.py proposes the entries. To *wound* a transaction is to
 abort it because an older one needs its lock (nodes/core/txn/priorities.py).
 
 A transaction is *in flight* from its prepare, or its request for a commit timestamp, until its outcome is applied.
@@ -22,17 +22,14 @@ so the shard may abort the transaction until it is prepared. See docs/architectu
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable
 
 from nodes.core import limits
-from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
 from nodes.core.locks import MODES, LockTable, Mode, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
-from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, UnprepareTxn, encode
+from nodes.core.txn.entries import AbortTxn, CommitTxn, OutcomeRecord, PrepareTxn, encode
 from nodes.core.txn.messages import (
     RESTART,
     WOULD_WAIT,
@@ -40,39 +37,24 @@ from nodes.core.txn.messages import (
     Finish,
     Finished,
     GiveWay,
-    InDoubt,
-    InDoubtResponse,
     RefusalCause,
     Refused,
-    RestartStep,
     SkipQueue,
-    StepResponse,
     Voted,
     Wound,
 )
-from nodes.core.txn.participant import lock_planning, snapshot_isolation
+from nodes.core.txn.participant import lock_planning
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
+from nodes.core.txn.participant.end_batching import EndTxnBatcher
+from nodes.core.txn.participant.evaluation import StatementRunner
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
-from nodes.core.txn.participant.write_set import Write
+from nodes.core.txn.participant.steps import StepRunner
 from nodes.core.txn.priorities import has_timestamp
-from nodes.core.work import Evaluate
-from nodes.sql.schema import ALL_APPLICATIONS, CATALOG_TABLE, EntryKind, Fragment, Image, has_only_ready_rows
-from nodes.sql.time_budget import BudgetExceeded
-from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
+from nodes.sql.schema import ALL_APPLICATIONS
+from txstore.errors import ErrorInfo
 from txstore.protocol import applications, ids
-from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
-
-# These tables take rows even on full disks. The results of MapReduce may have any size.
-_SMALL_TABLES = frozenset(COORDINATION_TABLES) - {"txstore_map_tasks"}
-# Most transactions in these states soon cause an entry.
-_ENTRY_EXPECTED = (ActiveState.LOCKING, ActiveState.TIMESTAMPING, ActiveState.APPENDED)
-
-
-PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
-GATEWAY_TIMEOUT_TICKS = 80  # after this much silence the shard aborts the transaction
-MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
 
 MAX_ACTIVE = 4_096  # further transactions are refused with BUSY
 MAX_CACHED_RESPONSES = 10_000
@@ -111,13 +93,13 @@ class Participant:
         # This cache holds the answers for transactions that ended without an entry. Eviction is safe: a late duplicate
         # prepares, asks the commit group, and is aborted.
         self._responses: dict[bytes, Refused | Finished] = {}
-        self.interactive = StepRunner(self)
         self.row_locker = RowLocker(state, self.locks)
-        self.runner = StatementRunner(self)
         for txn, record in state.prepared.items():
             self.locks.rebuild(txn, record.priority, [((table, key), mode) for table, key, mode in record.locks])
             self.max_seen_ts = max(self.max_seen_ts, record.min_commit_ts)
         self.spiller = Spiller(state, host, self.locks, self.release)
+        self.runner = StatementRunner(self)
+        self.interactive = StepRunner(self)
 
     # -- Execute
 
@@ -610,473 +592,3 @@ class Participant:
                 active.stop()
         self.active.clear()
         self.spiller.step_down()
-
-
-class StatementRunner:
-    """A shard's leader evaluates a transaction's statements once it holds their planned locks.
-
-    Statements that use full keys or one key prefix are tried on the event loop, within `limits.budget_ms`. So are
-    an interactive transaction's scans of small tables. A worker process evaluates all others, so heartbeats and other
-    transactions continue meanwhile.
-
-    *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. The exceptions are SKIP
-    LOCKED (row_locks.py), and fragments that read a snapshot (snapshot_isolation.py). Ending a transaction stops its
-    worker and discards the answer (`ActiveTxn.transition`).
-
-    Belongs to one participant, and so to one leadership.
-    """
-
-    def __init__(self, participant: Participant) -> None:
-        self._participant = participant
-        self._state = participant.state
-        self._host = participant.host
-
-    def evaluate(self, active: ActiveTxn) -> None:
-        """Evaluates a transaction that holds its planned locks. It then finishes, fails, or waits for more locks."""
-        active.stop_waiting(self._host.now)
-        stale = lock_planning.stale_version(self._state.engine, active)
-        stale = stale or lock_planning.stale_names(self._state, active)
-        if stale is not None:
-            refusal = Refused(active.txn, self._host.group, RefusalCause.STALE, table=stale[0], version=stale[1])
-            self._participant.fail_statement(active, refusal)
-            return
-        restored = active.writes.visible_to(active.fragments)
-        run = partial(self._run, active, [write.image for write in restored])
-        self._participant.row_locker.evaluate(active, run, partial(self._on_evaluated, active, restored))
-
-    def _run(
-        self,
-        active: ActiveTxn,
-        staged: list[Image],
-        fragments: Sequence[Fragment],
-        callback: Callable[[Evaluation], None],
-    ) -> None:
-        """Evaluates the fragments, on the event loop if possible and else in a worker.
-
-        `staged` are the images of the transaction's earlier steps, which the fragments must see.
-        """
-        if fragments and fragments[0].read_ts:
-            try:
-                fragments = [snapshot_isolation.at_snapshot(self._state, active, fragment) for fragment in fragments]
-            except StoreError as error:
-                callback(Evaluation([], [], error.info))
-                return
-        inline = self._try_inline(fragments, staged, active.is_interactive)
-        if inline is not None or active.prepares:  # a step that prepares waits for no worker either
-            callback(inline or Evaluation([], [], WOULD_WAIT))
-            return
-
-        def on_result(evaluation: Evaluation | None, error: StoreError | None) -> None:
-            active.stop = None
-            active.transition(ActiveState.LOCKING)
-            callback(evaluation or Evaluation([], [], error.info if error is not None else None))
-            self._participant.run()
-
-        active.transition(ActiveState.EVALUATING)
-        remaining_ms = (active.deadline - self._host.now) * TICK_MS
-        work = Evaluate(list(fragments), staged)
-        active.stop = self._host.work(work, ids.owner_of(active.txn), remaining_ms, on_result)
-
-    def _try_inline(self, fragments: Sequence[Fragment], staged: Sequence[Image], may_scan: bool) -> Evaluation | None:
-        """Tries the event loop. If a worker is needed, flushes the store for it and returns None."""
-        try:
-            if limits.may_run_inline(fragments) or (may_scan and self._scans_few_rows(fragments)):
-                with suppress(BudgetExceeded):
-                    return self._state.evaluate(fragments, staged, limits.budget_ms(fragments))
-            self._state.flush()
-        except StoreBlocked as error:
-            return Evaluation([], [], error.info)
-        return None
-
-    def _scans_few_rows(self, fragments: Sequence[Fragment]) -> bool:
-        """Returns whether the fragments have only a few scans, all of small tables. An application's tests scan tiny
-        tables within transactions, which a worker would have to copy first.
-        """
-        scans = [fragment for fragment in fragments if not (fragment.point or fragment.is_narrow)]
-        if not 0 < len(scans) <= limits.MAX_INLINE_SCANS or any(fragment.ddl is not None for fragment in scans):
-            return False
-        return limits.is_small_batch(fragments) and all(
-            self._state.engine.is_small(table) for fragment in scans for table, _ in fragment.tables
-        )
-
-    def _on_evaluated(
-        self, active: ActiveTxn, restored: list[Write], evaluation: Evaluation, row_locks: LockList
-    ) -> None:
-        """Checks the result, requests the locks of its rows, and then finishes, fails or waits.
-
-        `restored` are the transaction's earlier writes that the evaluation has seen.
-        """
-        participant = self._participant
-        writes = any(fragment.writes for fragment in active.fragments)
-        size_before = active.writes.size
-        if writes and active.step and evaluation.error is None:  # if the step fails, the next one undoes this
-            active.writes.replace(restored, evaluation.images, self._state.engine)
-        error = evaluation.error or self._check_limits(active, evaluation, active.writes.size - size_before)
-        if active.finish == Finish.KEEP_OPEN:
-            error = snapshot_isolation.check_step(self._state, active, has_failed=error is not None) or error
-        self._host.trace_event(
-            TraceEvent.EVALUATED, active.txn, (len(evaluation.images), error.message if error else "")
-        )
-        if error is not None:
-            participant.fail_statement(active, Refused(active.txn, self._host.group, RefusalCause.FAILED, error=error))
-            return
-        active.rows = evaluation.rows
-        active.images = evaluation.images
-        required = row_locks + self._write_locks(active) if writes else row_locks
-        if required and not participant.locks.request(active.txn, active.priority, required):
-            active.writes.undo_step()
-            participant.wait(active)  # it is evaluated again later, because the holder may change the rows
-            return
-        participant.finish(active)
-
-    def _write_locks(self, active: ActiveTxn) -> LockList:
-        """Returns the missing locks for the evaluated images, and X on the tables that the next step must spill."""
-        locks = self._participant.locks
-        required: LockList = []
-        # An INSERT of finished rows has their keys among its planned locks already.
-        if not has_only_ready_rows(active.fragments):
-            held = locks.held_by(active.txn)
-            wanted = lock_planning.image_locks(self._state.engine, held, active.images)
-            required = lock_planning.locks_to_acquire(held, wanted, locks.counts_of(active.txn))
-        return required + self._participant.spiller.table_locks(active) if active.step else required
-
-    def _check_limits(self, active: ActiveTxn, evaluation: Evaluation, added_bytes: int) -> ErrorInfo | None:
-        """Returns an error if the evaluation exceeds a limit, or its snapshot has expired. An interactive transaction
-        has limits for each step, and none for their sum.
-        """
-        shortage = self._host.shortage if evaluation.images else None
-        if shortage is not None and self._adds_rows(evaluation.images):
-            return shortage
-        if active.finish != Finish.KEEP_OPEN:
-            error = limits.check_limits(evaluation.images, evaluation.rows)
-            return error or limits.check_replaced_size(evaluation.images, is_disk_low=shortage is not None)
-        if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
-            return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
-        error = limits.check_limits((), evaluation.rows) or limits.check_step_size(added_bytes)
-        return error or self._participant.spiller.check_room(active)
-
-    def _adds_rows(self, images: Sequence[Image]) -> bool:
-        """Returns whether the images insert or update rows of users.
-
-        The catalog, sequences, locks and the cluster's own tables do not count. They take little room, and an operator
-        needs them to log in and to drop a table.
-        """
-        for table_id in {image.table for image in images if image.row is not None} - {CATALOG_TABLE}:
-            table = self._state.engine.table(table_id)
-            is_own = table is not None and (table.name.startswith(SYSTEM_PREFIX) or table.name in _SMALL_TABLES)
-            if table is None or not (is_own or table.kind == EntryKind.SEQUENCE):
-                return True
-        return False
-
-
-class StepRunner:
-    """A shard's leader runs the steps of interactive transactions.
-
-        gateway                          shard leader
-          │ Execute(KEEP_OPEN, 1) ─────>   locks, evaluates; keeps the images in memory
-          │ <────────────── StepResponse(1, incarnation)
-          │ Execute(KEEP_OPEN, 2, keep 1)> evaluates on the images as of step 1
-          │ <────────────── StepResponse(2)
-          │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, like any other participant
-          │ <────────────── Voted
-          │
-          │ Execute(COMMIT, 3, keep 2) ─>  or, if its anchor is its only shard: oracle, CommitTxn
-          │ Execute(CONFIRM, 3, keep 2) >  or, if it wrote on no shard: read index, then release the locks
-          │ <────────────── Finished
-
-    Each step names the step whose images it builds on. So a failed statement or a rollback to a savepoint leaves no
-    changes, although the locks stay. A duplicate of the last step gets the same answer again. Images that are too
-    many for memory are spilled to the store between two steps (spilling.py).
-
-    A step with the deferred checks of a commit also `prepares`, but only tentatively. If the gateway sends a further
-    step instead of an outcome, UnprepareTxn takes that back first
-    (docs/architecture/transactions.md#interactive-transactions). Only the answer to the preparing step is a vote,
-    because the gateway must have seen its rows. So a new leader does not vote from the record.
-
-    *Invariants*: only the first step opens a transaction, and later steps repeat the `incarnation` of its answer. A new
-    leader, or a second incarnation by a late duplicate of the first step, has another number, because the locks and
-    images are lost. A statement's error is reported only after a read index, because a deposed leader may have seen
-    outdated rows. Until a transaction is prepared, the shard may abort it: for example when it is wounded, or when its
-    gateway is silent or does not know it.
-
-    *Why a read-only transaction needs no entry.* Let T be the moment when the gateway, which has every shard's answer
-    to every statement, sends the first CONFIRM.
-    - Only the incarnation that answered all steps at a shard can confirm. The message names it by its number, and
-      anything that ends it (a wound, a timeout, `step_down`) removes it from the leader's memory together with its
-      locks.
-    - A majority answers a round that begins at T or later, and any next leader needs a later vote from that majority.
-      So from the first evaluation until T, only this leader granted locks or got entries chosen, and it kept these
-      locks.
-    - This holds on every shard. So at T all locks are held together, and everything that was read is the committed
-      state.
-    - T is the transaction's place in the serial order. A conflicting transaction either ended before the lock was
-      granted, and drew its commit_ts before T, or gets its lock and its commit_ts after T. A transaction that was
-      answered before this one began drew before T, and one that begins after this one's answer draws after T.
-
-    So each shard releases its locks as soon as it has confirmed. Every duplicate of CONFIRM is sent at T or later, and
-    gets the remembered answer. If that is lost, the shard refuses and the gateway aborts, which is safe because it has
-    reported nothing and there is nothing to undo. The commit group is not asked and may hold a fence, which is why a
-    fence goes to the gateway first (nodes/gateway/dispatch/rpc.py).
-
-    Belongs to one participant, and so to one leadership.
-    See docs/architecture/transactions.md#two-phase-commit.
-    See docs/architecture/transactions.md#interactive-transactions.
-    """
-
-    def __init__(self, participant: Participant) -> None:
-        # The epoch in the high bits keeps the incarnations of different leaders apart.
-        self._last_incarnation = participant.state.epoch << 32
-        self._participant = participant
-        self._host = participant.host
-        self._tentative: dict[bytes, ActiveTxn] = {}  # these are prepared, and so not among the participant's `active`
-        self._unpreparing: dict[bytes, Execute] = {}  # each step waits for its UnprepareTxn
-
-    def next_incarnation(self) -> int:
-        """Returns an incarnation number that is unique, on this or any other leader."""
-        self._last_incarnation += 1
-        return self._last_incarnation
-
-    @property
-    def open_txns(self) -> list[bytes]:
-        """Returns the ids of the transactions that run in steps here, including the tentatively prepared ones."""
-        return [*self._tentative, *[txn for txn, active in self._participant.active.items() if active.incarnation]]
-
-    def on_step(self, message: Execute) -> None:
-        """Opens a transaction, runs its next step, or answers a duplicate. A step on lost state aborts it."""
-        participant = self._participant
-        active = participant.active.get(message.txn) or self._tentative.get(message.txn)
-        if active is None:
-            self._open(message)
-        elif message.step <= active.step:
-            if message.step == active.step and active.last_response is not None:
-                participant.send(active.gateway, active.last_response)
-        elif active.state == ActiveState.APPENDED:
-            return  # only its entry may end it, and the gateway sends this step again
-        elif message.txn in self._tentative:
-            self._unprepare(message)
-        elif message.incarnation != active.incarnation or not active.writes.has_savepoint(message.base_step):
-            participant.drop(active, self.state_lost(message.txn))
-            participant.run()
-        elif active.state == ActiveState.IDLE:
-            self._run_step(active, message)
-
-    def _open(self, message: Execute) -> None:
-        """Handles a step of a transaction that this leader does not hold. Only a first step may open it."""
-        if self._participant.replay_response(message):
-            return
-        if (
-            message.step == 1
-            and message.finish == Finish.KEEP_OPEN
-            and not self._participant.spiller.is_busy_with(message.txn)
-        ):
-            self._participant.open(message)
-        else:
-            self._participant.send(message.gateway, self.state_lost(message.txn))
-
-    def state_lost(self, txn: bytes) -> Refused:
-        """Returns the refusal of a step that builds on locks and images that this leader does not have."""
-        return self._ended(txn, f"its state at {self._host.group} is gone because the leader changed")
-
-    def _run_step(self, active: ActiveTxn, message: Execute) -> None:
-        active.begin(message, self._host.now)
-        self._participant.enter_statement(active, message.statement)
-        self._participant.spiller.prepare_step(active, lambda: self._on_step_ready(active, message))
-
-    def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
-        """Runs the step, once the store has exactly the spills that it builds on."""
-        if message.restart == RestartStep.RELEASE:
-            self._participant.release_statement(active.txn)
-        if message.restart == RestartStep.AWAIT:
-            active.transition(ActiveState.LOCKING)
-            self._participant.acquire(active, active.awaited)
-            self._participant.run()
-        elif active.finish == Finish.KEEP_OPEN:
-            active.transition(ActiveState.LOCKING)
-            self._participant.begin(active)
-        elif active.finish == Finish.CONFIRM:
-            self._confirm(active)
-        else:  # the final PREPARE or COMMIT has nothing to evaluate
-            assert active.finish == Finish.PREPARE or active.txn not in self._participant.state.spilled, (
-                "spills need EndTxn"
-            )
-            active.rows = []
-            active.images = active.writes.images() if active.finish == Finish.COMMIT else []
-            self._participant.finish(active)
-
-    # -- tentative prepares
-
-    def on_prepared(self, active: ActiveTxn) -> None:
-        """Answers a step whose tentative PrepareTxn is applied, and keeps the transaction for a further step."""
-        self._tentative[active.txn] = active
-        self.done(active)
-
-    def _unprepare(self, message: Execute) -> None:
-        """Proposes UnprepareTxn, and keeps the step until that is applied. Any later step shows that the gateway will
-        not use the vote, even if it names another incarnation.
-        """
-        if message.txn not in self._unpreparing:
-            self._unpreparing[message.txn] = message
-            self._participant.end_batcher.propose(encode(UnprepareTxn(message.txn)))
-
-    def on_unprepared(self, txn: bytes) -> None:
-        """Makes the transaction active again after UnprepareTxn is applied, and runs the step that has waited."""
-        if (active := self._tentative.pop(txn, None)) is not None:
-            self._participant.active[txn] = active
-        self._participant.row_locker.stop_awaiting(txn)
-        self.on_step(self._unpreparing.pop(txn))
-
-    def on_ended(self, txn: bytes) -> None:
-        self._tentative.pop(txn, None)
-
-    # -- the end of a step
-
-    def done(self, active: ActiveTxn) -> None:
-        """Reports a successful step, whose state becomes a savepoint."""
-        spills = self._participant.state.spills_of(active.txn)
-        ddl = lock_planning.ddl_to_spill(active.fragments)
-        active.writes.end_step(active.step, spills, ddl)
-        response = StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows)
-        response.is_prepared = active.prepares
-        response.may_spill = ddl is not None or self._participant.spiller.may_spill_rows(active)
-        self._end_step(active, response)
-
-    def failed(self, active: ActiveTxn, refusal: Refused) -> None:
-        """Reports a failed step, which changed nothing, once a read index has confirmed this leadership."""
-        active.transition(ActiveState.CONFIRMING)
-        version = refusal.version if refusal.cause == RefusalCause.STALE else -1
-        response = StepResponse(
-            active.txn, self._host.group, active.step, active.incarnation, [], refusal.error, version
-        )
-
-        def callback(confirmed: bool) -> None:
-            participant = self._participant
-            if not confirmed or participant.active.get(active.txn) is not active:
-                return
-            if active.early_outcome is False or active.refusal is not None:
-                participant.drop(active, active.refusal or self._ended(active.txn, "aborted by its gateway"))
-            else:
-                self._end_step(active, response)
-                # Otherwise a series of failing steps would keep the older transactions waiting.
-                participant.wound_again(active.deferred_wounders)
-            participant.run()
-
-        self._host.read_index(callback)
-
-    def _end_step(self, active: ActiveTxn, response: StepResponse) -> None:
-        active.transition(ActiveState.IDLE)
-        self._participant.end_batcher.propose_if_idle()
-        active.last_response = response
-        active.seen_ts = self._participant.state.largest_ts
-        active.pinged_at = self._host.now
-        self._extend_deadline(active)
-        self._participant.send(active.gateway, response)
-
-    def _extend_deadline(self, active: ActiveTxn) -> None:
-        """Extends the deadline, because the gateway is alive and enforces the client's idle limit itself."""
-        active.last_contact = self._host.now
-        active.deadline = self._host.now + self._host.constants.interactive_idle_ms // TICK_MS + MARGIN_TICKS
-
-    # -- ending a read-only transaction
-
-    def _confirm(self, active: ActiveTxn) -> None:
-        """Ends a read-only transaction after a read index. Its `seen_ts` is that of its last step, because it has not
-        read later commits.
-        """
-        if active.writes.tables or active.txn in self._participant.state.spilled:
-            reason = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
-            self._participant.drop(active, self._ended(active.txn, reason))
-            self._participant.run()
-            return
-        active.transition(ActiveState.CONFIRMING)
-        response = Finished(active.txn, self._host.group, commit_ts=0, rows=[], seen_ts=active.seen_ts)
-
-        def callback(confirmed: bool) -> None:
-            participant = self._participant
-            if confirmed and participant.active.get(active.txn) is active:
-                self._host.trace_event(TraceEvent.RELEASED, active.txn)
-                participant.cache_response(response)
-                participant.complete(active, response)
-                participant.run()
-
-        self._host.read_index(callback)
-
-    # -- detecting abandoned transactions
-
-    def on_in_doubt_response(self, message: InDoubtResponse) -> None:
-        """Keeps an idle transaction alive if its gateway still knows it, and otherwise aborts it."""
-        active = self._participant.active.get(message.txn)
-        if active is None or active.state != ActiveState.IDLE:
-            return
-        if message.is_active:
-            self._extend_deadline(active)
-        else:
-            self._participant.drop(active, self._ended(message.txn, "its gateway knows nothing of it"))
-            self._participant.run()
-
-    def tick(self) -> None:
-        """Asks the gateways of idle transactions whether they still know them, and aborts those of silent gateways."""
-        now = self._host.now
-        for active in [running for running in self._participant.active.values() if running.state == ActiveState.IDLE]:
-            if now - active.last_contact >= GATEWAY_TIMEOUT_TICKS:
-                self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
-            elif now - max(active.pinged_at, active.last_contact) >= PING_TICKS:
-                active.pinged_at = now
-                self._participant.send(active.gateway, InDoubt(active.txn, self._host.group, self._host.node))
-
-    def _ended(self, txn: bytes, reason: str) -> Refused:
-        return Refused(txn, self._host.group, RefusalCause.ENDED, error=ErrorInfo("aborted", reason, "40001"))
-
-
-class EndTxnBatcher:
-    """A shard's leader delays the EndTxn entries of prepared transactions, to batch them with other entries.
-
-    Only transactions that need its locks or rows wait for an EndTxn, and on its own it costs as much as a prepare. So
-    while another entry is expected, the two share one message and one sync. An EndTxn is proposed at once if no entry
-    is expected or something waits for it, and otherwise at the next tick at the latest.
-
-    *Invariant*: a leader may safely lose the delayed entries. The commit group resends a commit until it is
-    acknowledged, and the next leader asks about every prepared transaction (recovery.py).
-
-    Each leadership has its own instance. `active` holds the running transactions that are not prepared yet.
-    """
-
-    def __init__(self, state: ShardState, host: Host, active: Mapping[bytes, ActiveTxn]) -> None:
-        self._state = state
-        self._host = host
-        self._active = active
-        self.unapplied: set[bytes] = set()  # ids whose outcome is known but not applied yet
-        self._waiting: list[EndTxn] = []  # not proposed yet
-
-    def add(self, txn: bytes, commit: bool, commit_ts: int, is_awaited: bool) -> None:
-        """Queues a prepared transaction's outcome, and proposes it at once if it `is_awaited`. Ignores duplicates."""
-        if txn in self.unapplied:
-            return
-        self.unapplied.add(txn)
-        self._waiting.append(EndTxn(txn, commit, commit_ts))
-        if is_awaited:
-            self.propose()
-        else:
-            self.propose_if_idle()
-
-    def propose_if_idle(self) -> None:
-        """Proposes the delayed entries, unless another entry is expected."""
-        if self._waiting and not self._is_entry_expected():
-            self.propose()
-
-    def on_applied(self, txn: bytes) -> None:
-        self.unapplied.discard(txn)
-
-    def propose(self, *entries: bytes) -> None:
-        """Proposes all delayed EndTxn entries now, followed by `entries`. `Participant` proposes its other entries
-        through this, so that the delayed ones go with them.
-        """
-        waiting = self._waiting
-        self._waiting = []
-        for data in (*map(encode, waiting), *entries):
-            self._host.propose(data)
-
-    def _is_entry_expected(self) -> bool:
-        # A prepared transaction without an outcome will soon need its own EndTxn.
-        if len(self._state.prepared) > len(self.unapplied):
-            return True
-        return any(active.state in _ENTRY_EXPECTED for active in self._active.values())

@@ -1,6 +1,6 @@
 """A shard's leader spills the row images of a large interactive transaction to the store.
 
-A *row image* describes one changed row, and a *step* is one Execute of the transaction at this shard (execution.py).
+A *row image* describes one changed row, and a *step* is one Execute of the transaction at this shard (steps.py).
 
 A step that leaves too many images in memory takes X on their tables. Before the next step runs, those images go through
 the log as `Spill` entries. The store installs them at once, and hides them from snapshots until the commit. `UndoSpill`

@@ -23,7 +23,7 @@ from nodes.core.txn.messages import (
     StepResponse,
     Voted,
 )
-from nodes.core.txn.participant.execution import GATEWAY_TIMEOUT_TICKS, MARGIN_TICKS, PING_TICKS
+from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS, MARGIN_TICKS, PING_TICKS
 from nodes.sql.schema import Fragment
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,
