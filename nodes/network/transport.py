@@ -41,6 +41,7 @@ from txstore.protocol.handshake import (
     encode_removed,
 )
 from txstore.protocol.ids import is_rebuilt_from, node_name
+from txstore.protocol.timing import ExponentialDelay
 from txstore.resolver import resolve
 
 __all__ = ["Connection", "ConnectionLimits", "Transport"]
@@ -398,13 +399,16 @@ class Transport(ConnectionOwner):
     # -- dialling
     async def _keep_dialling(self, peer: int) -> None:
         """Keeps a connection to the peer until `stop`, and redials with backoff."""
-        delay_s = self.limits.retry_min_s
+        delay = ExponentialDelay(self.limits.retry_min_s, self.limits.retry_max_s)
         while self._dials and not self._is_stopped and peer in self._addresses:
             self._retry_now[peer].clear()
             was_established = await self._dial(peer)
-            delay_s = self.limits.retry_min_s if was_established else min(delay_s * 2, self.limits.retry_max_s)
+            if was_established:
+                delay.reset()
+            else:
+                delay.double()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1)):
+                async with asyncio.timeout(delay.seconds * self._rng.uniform(0.5, 1)):
                     await self._retry_now[peer].wait()
 
     async def _dial(self, peer: int) -> bool:

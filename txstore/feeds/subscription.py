@@ -23,6 +23,7 @@ from txstore.errors import BadRequest, LockLost, StoreError, TxnOutcome
 from txstore.protocol import library_sql
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
+from txstore.protocol.timing import ExponentialDelay
 
 TTL_S = 10.0  # the lease of the subscription's lock; another process takes over that long after the holder dies
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
@@ -126,17 +127,17 @@ class Subscription:
 
     def _deliver(self, lock: Lock, deliver: Callable[[Changes], None], page: Changes) -> bool:
         """Repeats the page until `deliver` accepts it, and returns True. Returns False if the lock was lost first."""
-        pause_s = FIRST_PAUSE_S
+        pause = ExponentialDelay(FIRST_PAUSE_S, MAX_PAUSE_S)
         while not lock.is_lost:
             try:
                 deliver(page)
             except Exception as error:
                 message = "The feed %s repeats its page in %.2g s: %r"
-                logger.warning(message, self.name, pause_s, error, exc_info=not isinstance(error, OSError))
+                logger.warning(message, self.name, pause.seconds, error, exc_info=not isinstance(error, OSError))
             else:
                 return True
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+            time.sleep(pause.seconds)
+            pause.double()
         return False
 
     def _saved_position(self, keys: _Keys, lock: Lock) -> str:

@@ -54,6 +54,23 @@ class Deadline:
         return Deadline(self._env, self.left() - seconds)
 
 
+class ExponentialDelay:
+    """The delay of an exponential backoff: `seconds` begins as `first_s`, and doubles up to `max_s`."""
+
+    __slots__ = ("_first_s", "_max_s", "seconds")
+
+    def __init__(self, first_s: float, max_s: float) -> None:
+        self._first_s = first_s
+        self._max_s = max_s
+        self.seconds = first_s
+
+    def double(self) -> None:
+        self.seconds = min(2 * self.seconds, self._max_s)
+
+    def reset(self) -> None:
+        self.seconds = self._first_s
+
+
 class Backoff:
     """Pauses between tries. The pause doubles each time up to MAX_S, and a random part of up to half is left out."""
 
@@ -62,12 +79,12 @@ class Backoff:
 
     def __init__(self, env: TaskEnvironment) -> None:
         self._env = env
-        self._delay = self.FIRST_S
+        self._delay = ExponentialDelay(self.FIRST_S, self.MAX_S)
 
     async def pause(self, left: float) -> bool:
         """Sleeps and returns True. Returns False at once if the pause would use up the seconds that are `left`."""
-        seconds = self._delay * (0.5 + self._env.random() / 2)
-        self._delay = min(self._delay * 2, self.MAX_S)
+        seconds = self._delay.seconds * (0.5 + self._env.random() / 2)
+        self._delay.double()
         if seconds >= left:
             return False
         await self._env.sleep(seconds)

@@ -28,6 +28,7 @@ from nodes.pgwire.errors import (
 )
 from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError
+from txstore.protocol.timing import ExponentialDelay
 
 MAX_MEMORY_BYTES = 1 << 20  # beyond this, the recorded messages move to a temporary file
 MAX_BUFFERED_BYTES = 32 << 20  # that one transaction keeps in memory
@@ -99,7 +100,7 @@ class AutoRetry:
         self._lock_calls = 0
         self._txn_count = 0
         self._deadline = 0.0  # for the retries, in monotonic seconds; the first conflict sets it
-        self._backoff_s = INITIAL_BACKOFF_S
+        self._backoff = ExponentialDelay(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         self._is_copying = False  # the client has already been asked for the data of COPY
         self._recorded: RecordedMessages | None = None
 
@@ -127,7 +128,6 @@ class AutoRetry:
         self._lock_calls = self._transactions.locks.lasting_calls
         self._txn_count = self._transactions.begun_count
         self._deadline = 0.0
-        self._backoff_s = INITIAL_BACKOFF_S
         try:
             if saved_bytes:
                 self._update_memory_usage()
@@ -157,13 +157,15 @@ class AutoRetry:
             return False
         tasks = self._user.tasks
         self._txn_count = transactions.begun_count
-        self._deadline = self._deadline or tasks.now() + self._settings.request_timeout_ms / 1000
+        if not self._deadline:
+            self._deadline = tasks.now() + self._settings.request_timeout_ms / 1000
+            self._backoff.reset()
         if tasks.now() > self._deadline:
             raise timed_out()
         transactions.roll_back()
         transactions.interrupts.begin_request()
-        await transactions.interrupts.wait(tasks.timer(self._backoff_s))
-        self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
+        await transactions.interrupts.wait(tasks.timer(self._backoff.seconds))
+        self._backoff.double()
         return True
 
     def _rewind(self) -> bool:

@@ -45,6 +45,7 @@ from txstore.errors import (
 from txstore.protocol import ids
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import DEFAULT_DATABASE, Reply, Request, Statement, TxnState
+from txstore.protocol.timing import ExponentialDelay
 from txstore.server import store
 from txstore.server.databases import commands, registry, sessions
 from txstore.server.databases.digests import ForeignStatements, digest_of, earlier_digests_of
@@ -259,7 +260,7 @@ class _DistributedTransaction:
         if self._branch.repeated():
             return self._branch
         retry = RetryState()
-        pause_s = PAUSE_S
+        pause = ExponentialDelay(PAUSE_S, MAX_PAUSE_S)
         attempts = 0
         while True:
             attempts += 1
@@ -272,10 +273,10 @@ class _DistributedTransaction:
                 # A concurrent request with the same key may have committed, and caused this failure.
                 if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and self._branch.repeated():
                     return self._branch
-                if not isinstance(error, Conflict) or self._left_s() - self._reserve_s < pause_s:
+                if not isinstance(error, Conflict) or self._left_s() - self._reserve_s < pause.seconds:
                     raise
-            time.sleep(random.uniform(0, pause_s))
-            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+            time.sleep(random.uniform(0, pause.seconds))
+            pause.double()
 
     def _attempt(self, retry: RetryState) -> None:
         aliases = [registry.alias_of(name) for name in self._names]
