@@ -185,7 +185,7 @@ def test_a_locking_cursor_has_its_effects_once(connection: Connection, query: st
     connection.execute("""BEGIN; CREATE TABLE bills (id int PRIMARY KEY, done bool); CREATE SEQUENCE calls;
         INSERT INTO bills VALUES (1, false), (2, false), (3, false); CREATE TABLE charges (bill int);
         CREATE FUNCTION charge_bill(bill int) RETURNS int LANGUAGE plpgsql
-            AS $$ BEGIN INSERT INTO charges VALUES (bill); RETURN bill; END $$; COMMIT""")
+            AS $$ BEGIN INSERT INTO charges VALUES (nextval('calls')); RETURN bill; END $$; COMMIT""")
     try:
         connection.execute("BEGIN")
         connection.execute(f"DECLARE c CURSOR FOR {query}", [0])
@@ -197,7 +197,9 @@ def test_a_locking_cursor_has_its_effects_once(connection: Connection, query: st
         else:
             assert [row[0] for row in connection.execute("FETCH ALL c")] == [3]
         calls = "SELECT count(*) FROM charges" if "charge" in query else "SELECT currval('calls')"
-        assert connection.execute(calls).fetchone() == (3,)
+        assert sqlstate(connection, calls) == "0A000"  # PostgreSQL would not have computed all three rows
+        connection.execute("ROLLBACK")
+        assert connection.execute("SELECT nextval('calls')").fetchone() == (4,)
     finally:
         connection.execute("ROLLBACK; DROP TABLE bills, charges; DROP SEQUENCE calls; DROP FUNCTION charge_bill")
 
