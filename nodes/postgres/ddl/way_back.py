@@ -8,7 +8,8 @@ store has. No statement fills a table there, because the mover brings the store'
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import pairwise, product
 
 from msgspec.structs import replace
 
@@ -33,8 +34,6 @@ from txstore.protocol.lexer import Token, tokenize
 from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import ADMIN, DATABASE_OWNER
 from txstore.protocol.schema_log import LoggedStatement, SourceServer
-
-_BY_OWNER = ("DropOwnedStmt", "ReassignOwnedStmt")
 
 
 def with_logged_statements(entries: Catalog, request: DdlRequest, plan: DdlPlan) -> DdlPlan:
@@ -89,7 +88,25 @@ class _Translation:
             return [replace(logged, settings={"search_path": "public"}) for logged in self._logged(table.script)]
         if grants.is_on_database(sql) or database_commands.is_database_command(sql):
             return self._of_database(stmt)
+        type, node = _root_of(tree_of(stmt.sql))
+        if type == "DropOwnedStmt":
+            return self._revocations([self._role_of(item["RoleSpec"]) for item in node["roles"]])
         return [logged for part in _by_grantee(stmt) for logged in self._logged(part)]
+
+    def _revocations(self, grantees: list[int]) -> list[LoggedStatement]:
+        """Words a DROP OWNED as the REVOKEs of the objects' owners. No ordinary role could run it at the source."""
+        change = self._plan.planned.change
+        if change.dropped or self._plan.needs_staging:
+            raise self._refusal("DROP OWNED would drop the mover's objects too, so name the others")
+        logged = []
+        for entry, grantee in product(change.put, grantees):
+            is_database = entry.name == self._database.name
+            if (is_database or entry.kind in OWNED_KINDS) and (name := self._name_of(grantee)):
+                target = f"DATABASE {quote(self._source.database)}" if is_database else _target_of(entry)
+                if (actor := self._actor([], [entry])) is not None:
+                    sql = f"REVOKE ALL ON {target} FROM {quote(name)} CASCADE"
+                    logged.append(LoggedStatement(sql, self._names[actor], {"search_path": "public"}, (name,)))
+        return logged
 
     def _of_database(self, stmt: StatementText) -> list[LoggedStatement]:
         tokens = tokenize(stmt.sql)
@@ -137,7 +154,9 @@ class _Translation:
                 {"severity": "WARNING", "sqlstate": "01000", "message": message},
             ]
             return []
-        sql = StatementText(sql, TextKind.DDL).edited([(token, quote(role)) for token, role in names.items()]).sql
+        edits = [(token, quote(role)) for token, role in names.items()]
+        edits += _user_triggers(sql) if type == "AlterTableStmt" and actor != ADMIN else []
+        sql = StatementText(sql, TextKind.DDL).edited(edits).sql
         is_enum = type == "CreateEnumStmt" or (type == "AlterEnumStmt" and "oldVal" not in node)
         enum = node["typeName"][-1]["String"]["sval"] if is_enum else ""
         named_roles = tuple(names.values()) if changes_privileges else ()
@@ -184,14 +203,14 @@ class _Translation:
 
     def _required_roles(self, type: str, node: Node) -> list[int]:
         """Returns the roles whose own objects or default privileges the statement is about."""
-        if type in _BY_OWNER:
+        if type == "ReassignOwnedStmt":
             return [self._role_of(item["RoleSpec"]) for item in node["roles"]]
         if type == "AlterDefaultPrivilegesStmt":
             specs = [spec for key, spec in nodes_in({"options": node.get("options")}) if key == "RoleSpec"]
             return list(map(self._role_of, specs)) or [self._author]
         return []
 
-    def _actor(self, required: list[int]) -> int | None:
+    def _actor(self, required: list[int], changed: Sequence[TableDef] = ()) -> int | None:
         """Returns the role as which the source runs the statement, which has the privileges of the `required` ones.
 
         That is the author if the mover can act as it. But a superuser of the store is none at the source, so it acts as
@@ -199,10 +218,11 @@ class _Translation:
         """
         roles = self._roles
         change = self._plan.planned.change
-        changed = [entry for id in change.ids if (entry := self._entries.by_id.get(id)) and entry.kind in OWNED_KINDS]
-        owners = [entry.privileges.owner for entry in changed]
-        if all(entry.kind == EntryKind.DATABASE for entry in change.put) and not change.dropped and not required:
-            owners = required = [require_database(self._entries.table, self._database.short_name).privileges.owner]
+        changed = changed or [*[self._entries.by_id[id] for id in change.dropped], *change.put]
+        old_entries = [self._entries.by_id.get(entry.id) for entry in changed if entry.kind in OWNED_KINDS]
+        owners = [entry.privileges.owner for entry in old_entries if entry is not None]
+        if all(entry.kind == EntryKind.DATABASE for entry in changed) and not required:
+            required = [require_database(self._entries.table, self._database.short_name).privileges.owner]
         first = [*owners, self._author] if ADMIN in roles.of(self._author) else [self._author, *owners]
         candidates = [*required, *first, ADMIN, self._database.privileges.owner, *self._source.actors]
         for role in candidates:
@@ -210,6 +230,17 @@ class _Translation:
             if may_act and all(roles.is_member(role, other) for other in required):
                 return role
         return None
+
+
+def _target_of(entry: TableDef) -> str:
+    """Returns what follows ON in a REVOKE of the entry's privileges."""
+    return f"{OWNED_KINDS[entry.kind][1]} {entry.sql_name}"
+
+
+def _user_triggers(sql: str) -> list[tuple[Token, str]]:
+    """Returns the edits with which ALTER TABLE leaves the triggers of foreign keys alone, which needs no superuser."""
+    pairs = pairwise(tokenize(sql))
+    return [(token, "USER") for before, token in pairs if (before.text, token.text) == ("trigger", "all")]
 
 
 def _root_of(tree: Node) -> tuple[str, Node]:

@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 
 from tests.e2e.moving.moves import Move, output_of, stop
@@ -25,6 +25,7 @@ from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.errors import SnapshotTooOld
 from txstore.server.backups import dump
+from txstore.server.moving.access import Access, access_change, submit
 from txstore.server.moving.errors import SchemaChanged
 from txstore.server.moving.record import Identity
 from txstore.server.moving.source.address import Source
@@ -181,9 +182,6 @@ class Moved:
         self.store.close()
         self.source.close()
 
-    def position(self) -> int:
-        return self.move.at_source(f"SELECT ts FROM {self.name}.position")[0][0]
-
     def catch_up(self) -> None:
         """Returns once the source has all commits."""
         ((id,),) = self.store.execute("INSERT INTO public.notes DEFAULT VALUES RETURNING id")
@@ -195,7 +193,8 @@ class Moved:
         eventually(has_arrived, self.mover.output)
 
     def assert_equal(self) -> None:
-        assert contents(self.source) == contents(self.store)
+        at_source, in_store = contents(self.source), contents(self.store)
+        assert (at_source - in_store, in_store - at_source) == ({}, {})
 
     @contextmanager
     def own_schema(self) -> Iterator[None]:
@@ -206,12 +205,13 @@ class Moved:
             self.store.execute("RESET search_path; DROP SCHEMA trial CASCADE")
 
 
-def contents(connection: Connection) -> dict[str, Counter[Any]]:
+def contents(connection: Connection) -> Counter[tuple[str, str]]:
     """Returns the schema, and the rows of each table."""
     with connection.transaction():
         connection.execute("SET LOCAL search_path = public; SET LOCAL TimeZone = 'UTC'")
         queries = {table: f"SELECT whole::text FROM {table} AS whole" for (table,) in connection.execute(TABLES)}
-        return {name: Counter(connection.execute(sql)) for name, sql in {**queries, "": SCHEMA}.items()}
+        queries["the schema"] = SCHEMA
+        return Counter((name, text) for name, sql in queries.items() for (text,) in connection.execute(sql))
 
 
 def migrate(address: str, *arguments: str) -> str:
@@ -257,7 +257,9 @@ def moved(tmp_path_factory: pytest.TempPathFactory, sql_server: SqlServer, admin
         yield shared
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [*list(CASES)[:4], *(pytest.param(c, marks=pytest.mark.long) for c in list(CASES)[4:])]
+)
 def test_a_migration_leaves_both_sides_equal(moved: Moved, case: str) -> None:
     with moved.own_schema():
         for sql in CASES[case]:
@@ -303,6 +305,7 @@ def test_only_what_the_source_cannot_run_is_refused(moved: Moved) -> None:
 
 
 def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(moved: Moved) -> None:
+    may_read = "SELECT has_table_privilege('reporter', 'trial.book', 'SELECT')"
     with moved.own_schema(), moved.sql_server.connect(dbname=moved.move.database) as superuser:
         moved.store.execute("""CREATE FUNCTION checked(int) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
             IF session_user = 'mover' AND current_user <> 'app' THEN RAISE 'this runs as %', current_user; END IF;
@@ -314,7 +317,14 @@ def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(mov
         superuser.execute("DROP OWNED BY mover")
         moved.catch_up()
         moved.assert_equal()
-        assert moved.move.at_source("SELECT has_table_privilege('reporter', 'trial.book', 'SELECT')") == [(True,)]
+        assert moved.move.at_source(may_read) == [(True,)]
+
+        superuser.execute("ALTER TABLE trial.book ADD FOREIGN KEY (id) REFERENCES trial.author")
+        superuser.execute("ALTER TABLE trial.book DISABLE TRIGGER ALL; ALTER TABLE trial.book ENABLE TRIGGER ALL")
+        superuser.execute("DROP OWNED BY reporter")
+        moved.catch_up()
+        moved.assert_equal()
+        assert moved.move.at_source(may_read) == [(False,)]
 
 
 def test_a_killed_mover_leaves_no_half_migration_and_the_next_one_applies_it_once(moved: Moved) -> None:
@@ -351,7 +361,7 @@ def test_a_statement_that_fails_at_the_source_is_named_and_goes_on_once_mended(m
         output = " ".join(output_of(moved.mover, 1).split())
         failed_at = dump.now(moved.move.operator)
         assert 'cannot run `ALTER TABLE book DROP title` as "app"' in output
-        assert "view trial.titles depends on column title" in output or "view titles depends on column title" in output
+        assert "view titles depends on column title" in output
         assert moved.move.at_source("SELECT FROM trial.author WHERE name = 'Di'") == []
         if is_late:
             eventually(has_expired)
@@ -364,6 +374,7 @@ def test_a_statement_that_fails_at_the_source_is_named_and_goes_on_once_mended(m
         moved.assert_equal()
 
 
+@pytest.mark.long
 def test_routine_jobs_go_on_after_the_cutover(moved: Moved) -> None:
     with moved.own_schema():
         for sql in [VIEW, *JOBS, *JOBS]:
@@ -398,7 +409,35 @@ def test_django_migrates_in_the_store_and_goes_back(tmp_path: Path, sql_server: 
         stop(moved.mover)
         migrate(moved.store_address)
         assert "public.auth_permission: equal" in moved.move.run("verify")
+        moved.store.execute("ALTER ROLE app SET TimeZone = 'Asia/Tokyo'")
+        moved.store.execute("BEGIN; CREATE TABLE too_late (id int)")
         moved.move.run("back", "--yes")
+        with pytest.raises(psycopg.errors.SerializationFailure):
+            moved.store.execute("COMMIT")
+        moved.store.execute("ALTER ROLE app RESET TimeZone")
+        with psycopg.connect(moved.source_address) as later:
+            assert later.execute("SHOW TimeZone").fetchall() == [("Asia/Tokyo",)]
         moved.assert_equal()
         assert "No migrations to apply" in migrate(moved.source_address)
         moved.source.execute("INSERT INTO django_content_type (app_label, model) VALUES ('shop', 'order')")
+
+
+@pytest.mark.long
+def test_a_move_that_was_cut_over_without_a_schema_log_gets_one(
+    tmp_path: Path, sql_server: SqlServer, admin: Connection
+) -> None:
+    with moved_database(tmp_path, sql_server, admin) as moved:
+        move = moved.move
+        stop(moved.mover)
+        # This leaves both sides as version 0.5.0 does.
+        move.source.execute(f"DROP TABLE IF EXISTS {moved.name}.replacements")
+        for access in (Access.OPEN, Access.KEEPS_SCHEMA):
+            submit(move.operator, [access_change(move.database, access)])
+        submit(move.operator, [move.record.saving(replace(move.record.read(Identity), roles=None))])
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="start the mover"):
+            moved.store.execute("ALTER TABLE large ADD extra int")
+        moved.mover = move.start_mover()
+        moved.catch_up()
+        moved.store.execute("ALTER TABLE large ADD extra int; UPDATE large SET extra = 1 WHERE id = 1")
+        moved.catch_up()
+        moved.assert_equal()

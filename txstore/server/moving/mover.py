@@ -34,7 +34,7 @@ from txstore.protocol.requests import Statement
 from txstore.server.backups import dump
 from txstore.server.backups.jobs import DEFAULT_CONCURRENCY
 from txstore.server.backups.terminal import one_line
-from txstore.server.moving import reading, schema, schema_log, way_back, writing
+from txstore.server.moving import reading, role_defaults, schema, schema_log, way_back, writing
 from txstore.server.moving.access import Access, access_change
 from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
 from txstore.server.moving.errors import FenceBlocked, MoveError, SourceUnavailable, UnfitRows, is_transient
@@ -514,6 +514,7 @@ class _Attempt:
         self._progress.activity = "catching up for the return"
         if self._switch.prepared_for != order.id:
             self._switch.warnings = self._view_warnings()
+            self._switch.warnings += role_defaults.send_back(self._cluster, self._database, self._control, self._name)
             self._switch.prepared_for = order.id
         started_at = time.monotonic()
         self._update_source()

@@ -52,7 +52,7 @@ def open_log(cluster: Cluster, database: str, conn: Connection) -> None:
     """Describes the source to the nodes. They then log the schema changes that it can run, and refuse others."""
     store = cluster.in_database(database)
     ((name, version, mover),) = conn.execute(_SERVER)
-    roles, actors = _roles(cluster, database, conn)
+    roles, actors = source_roles(cluster, database, conn)
     missing_names = _texts(store.stream(_BUILT_IN_NAMES, timeout=TIMEOUT_S)) - _texts(conn.execute(_NAMES))
     extensions = _texts(conn.execute(_EXTENSIONS, [ADMIN in actors]))
     server = SourceServer(
@@ -69,7 +69,7 @@ def open_log(cluster: Cluster, database: str, conn: Connection) -> None:
     submit(cluster, [source_change(database, server)])
 
 
-def _roles(cluster: Cluster, database: str, conn: Connection) -> tuple[dict[int, str], set[int]]:
+def source_roles(cluster: Cluster, database: str, conn: Connection) -> tuple[dict[int, str], set[int]]:
     """Returns the source's names for the ids of the store's roles, and the ids as which the mover can act there."""
     ids = _store_ids(cluster, database, conn)
     names: dict[int, str] = {}
@@ -86,10 +86,10 @@ def _store_ids(cluster: Cluster, database: str, conn: Connection) -> dict[int, i
     identity = Record(cluster, database).read(Identity)
     if identity is None or identity.roles is not None:
         return {int(oid): role.id for oid, role in role_origins.read(cluster, database).items()}
-    source_roles = read_roles(conn)  # a move of 0.5.0 has not saved its choices
-    plan = RolePlan(source_roles, database)
+    used = read_roles(conn)  # a move of 0.5.0 has not saved its choices
+    plan = RolePlan(used, database)
     ids = {role.name: role.id for role in store_roles.current().values()}
-    return {role.oid: ids[name] for role in source_roles if (name := plan.name_of(role.name) or "") in ids}
+    return {role.oid: ids[name] for role in used if (name := plan.name_of(role.name) or "") in ids}
 
 
 def _texts(rows: Iterable[Sequence[Any]]) -> set[str]:
