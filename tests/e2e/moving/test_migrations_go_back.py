@@ -321,6 +321,7 @@ def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(mov
 
         superuser.execute("ALTER TABLE trial.book ADD FOREIGN KEY (id) REFERENCES trial.author")
         superuser.execute("ALTER TABLE trial.book DISABLE TRIGGER ALL; ALTER TABLE trial.book ENABLE TRIGGER ALL")
+        superuser.execute("ALTER TABLE trial.book VALIDATE CONSTRAINT book_id_fkey")  # the store has made it NOT VALID
         superuser.execute("DROP OWNED BY reporter")
         moved.catch_up()
         moved.assert_equal()
