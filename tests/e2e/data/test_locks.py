@@ -67,9 +67,7 @@ def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> 
     with server.connect() as connection:
         connection.execute("".join(code for code, _ in examples(DOCS / "how-to/locks.md", "sql")))
     assert cluster.query("SELECT * FROM reports")[:] == [[2, 1]]
-    script = "".join(
-        code for page in ("how-to/locks.md", "how-to/services.md") for code, _ in examples(DOCS / page, "sh")
-    )
+    script = "".join(code for code, _ in examples(DOCS / "how-to/locks.md", "sh"))
     environment = {**os.environ, "TXSTORE_WEB_PORT": server.web.address.rpartition(":")[2]}
     output = subprocess.check_output(["sh", "-ec", script], cwd=ROOT, env=environment, text=True)
     assert ('"code"' in output, output.count('"is_healthy":true')) == (False, 5), output

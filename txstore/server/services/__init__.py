@@ -1,1 +1,1 @@
-"""Keeps the registry of services, and probes their instances (docs/how-to/services.md)."""
+"""Keeps the registry of services, and probes their instances (docs/how-to/locks.md#finding-services)."""

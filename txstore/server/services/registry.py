@@ -1,4 +1,4 @@
-"""The registry of services, in which applications announce and find each other (docs/how-to/services.md).
+"""The registry of services, in which applications announce and find each other (docs/how-to/locks.md#finding-services).
 
 It registers the *instances* of a service, each with an address and a check, and judges their health. With a TTL check,
 the instance registers again and again. With an HTTP or TCP check, the worker probes it (tasks.py). The hosts share the

@@ -1,4 +1,4 @@
-"""Registers the instances of services, and lists the healthy ones (docs/how-to/services.md)."""
+"""Registers the instances of services, and lists the healthy ones (docs/how-to/locks.md#finding-services)."""
 
 from typing import Annotated, Literal, Self
 
