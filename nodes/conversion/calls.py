@@ -24,6 +24,7 @@ from nodes.conversion.objects import ROUTINES, Edit, Name, Objects, Unconvertibl
 from nodes.grammar import Node, tree_of
 from txstore.protocol import lexer
 from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.quoting import escape_name
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.roles import ADMIN
 
@@ -118,7 +119,7 @@ class CallPinner:
         self._overloaded: dict[str, set[str]] = defaultdict(set)  # the names that calls may lose, by namespace
         for (namespace, _, name), overloads in objects.named.items():
             if name in _NAMES_AT_RISK or len(overloads) > 1:
-                self._overloaded[namespace].add(name.replace('"', '""'))
+                self._overloaded[namespace].add(escape_name(name))
 
     def may_change(self, obj: SchemaObject) -> bool:
         return any(name in obj.script for name in self._overloaded[namespace_of(obj.name)])

@@ -8,7 +8,7 @@ slot. Each local transaction does only one of three kinds of work:
 - **Garbage collection** deletes a small batch of the data below the watermarks. It does not move the applied slot.
 - **Evaluating** runs a user's statements and is always rolled back.
 
-A *fragment* is one shard's part of a statement, and an *image* describes one changed row (nodes/sql/schema.py). A
+A *fragment* is one shard's part of a statement, and an *image* describes one changed row (nodes/sql/images.py). A
 *spill* is a batch of uncommitted writes that a large transaction has put into the store (txn/participant/spilling.py).
 In the methods about the schema, an *entry* is an object of the catalog, such as a table or an index. A coordinator
 group has a `DecisionStore` instead of an engine.
@@ -27,7 +27,9 @@ from typing import Any, Protocol
 import msgspec
 
 from nodes.core.membership import Configuration, Members
-from nodes.sql.schema import Change, Fragment, Image, ShardRows, TableDef, TableLifetime
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.images import Image
+from nodes.sql.schema import Change, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, Unavailable
 
 # The log of a split's child begins after this slot, which stands for the rows that it inherits. A replica with an empty

@@ -1,7 +1,7 @@
 """Checks the limits on the time and size of what a transaction evaluates, writes and returns on one shard.
 
 A statement runs *inline* if the node's event loop evaluates it, and not a worker process. A *fragment* is one shard's
-part of a statement, and an *image* is one changed row (nodes/sql/schema.py). The `check_` functions return the error
+part of a statement, and an *image* is one changed row (nodes/sql/images.py). The `check_` functions return the error
 for the client, or None if the limit is kept. After such an error the gateway may try a searching statement again, page
 by page (`needs_pages` in nodes/gateway/execution/executor.py).
 """
@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nodes.sql.schema import Fragment, Image, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.images import Image
 from txstore.errors import IS_STATEMENT_TIMEOUT, ErrorInfo, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from nodes.sql.schema import LockMode
+from nodes.sql.locks import LockMode
 
 Resource = tuple[int, bytes]  # a node of the tree: (table id, encoded key or key prefix)
 

@@ -1,7 +1,7 @@
 """Defines work on a shard's store that may take too long for the event loop, so a worker runs it (nodes/workers).
 
 Each kind runs on an `Evaluator`: a view of the store's file in a worker process, or the engine itself in the simulator.
-A *fragment* is one shard's part of a statement, and an *image* describes one changed row (nodes/sql/schema.py).
+A *fragment* is one shard's part of a statement, and an *image* describes one changed row (nodes/sql/images.py).
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import msgspec
 
 from nodes.core.engine import Evaluation, Evaluator
 from nodes.core.limits import bytes_of, check_reply_size, check_step_size
-from nodes.sql.schema import Fragment, Image, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.images import Image
 from nodes.sql.sizes import SAFE_BYTES, check_row
 from txstore.errors import StoreError, TooLarge, Unavailable
 

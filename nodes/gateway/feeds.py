@@ -29,8 +29,10 @@ from nodes.gateway.tasks import Canceller, Future, Task, deadline_after
 from nodes.sql import feed
 from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPhase, FeedPosition, MergeChanges, StreamChanges
+from nodes.sql.fragments import FeedPart, Fragment
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.prepare import check_reserved_table
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, FeedPart, Fragment, Lock, LockMode, TableDef
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
 from txstore.protocol.messages import ChangesRequest, VersionsRequest

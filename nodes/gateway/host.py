@@ -16,7 +16,7 @@ from nodes.core.work import Work, WorkCallback
 from nodes.environment import Environment
 from nodes.recorders.activity import RequestCounters
 from nodes.recorders.trace import TraceRecorder
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import ErrorInfo
 

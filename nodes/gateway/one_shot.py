@@ -53,11 +53,12 @@ from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of
+from nodes.sql.fragments import Fragment
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
-from nodes.sql.schema import Fragment, OnCommit, TableDef
+from nodes.sql.schema import OnCommit, TableDef
 from txstore.errors import (
     UNDEFINED_TABLE,
     BadRequest,

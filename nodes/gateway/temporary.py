@@ -16,10 +16,11 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.tasks import Task
-from nodes.sql.schema import EntryKind, quote
+from nodes.sql.schema import EntryKind
 from txstore.errors import StoreError
 from txstore.protocol import library_sql, restoring, temporary
 from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.quoting import quote
 from txstore.protocol.requests import Request, Statement, StatementContext
 
 SWEEP_TICKS = 10_000 // TICK_MS

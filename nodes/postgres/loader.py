@@ -21,17 +21,18 @@ import msgspec
 
 from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import PostgresConnection, Result, quote_literal
+from nodes.postgres.client.connection import PostgresConnection, Result
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import IndexedTable
 from nodes.sql.routines import has_triggers
-from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TableDef, quote
+from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
 from nodes.sql.values.types import may_be_unreadable
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import TimeSettings, Value
 from txstore.protocol.roles import ADMIN
 from txstore.protocol.zones import rules_of

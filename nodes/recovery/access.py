@@ -18,16 +18,9 @@ from nodes.constants import SYSTEM_SHARD
 from nodes.core.txn.entries import CommitTxn, PrepareTxn, Spill, UndoSpill
 from nodes.sql import keys
 from nodes.sql.databases import all_databases, database_def, find_database
+from nodes.sql.images import Image
 from nodes.sql.privileges import PUBLIC_SCHEMA, ROLES_ENTRY, Roles, public_schema, with_owner
-from nodes.sql.schema import (
-    SYSTEM_TABLE,
-    UNCOMMITTED,
-    Change,
-    Image,
-    TableDef,
-    TableLifetime,
-    definition_id,
-)
+from nodes.sql.schema import SYSTEM_TABLE, UNCOMMITTED, Change, TableDef, TableLifetime, definition_id
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.versions import definition_version, schema_object
 from nodes.storage.sqlite import rewind

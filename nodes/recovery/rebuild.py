@@ -48,7 +48,8 @@ from nodes.recovery.access import SharedState, Write, final_entries, later_defin
 from nodes.recovery.survivor import StoppedReplica, Survivor, UnusableReplica
 from nodes.sql import sequences
 from nodes.sql.databases import all_databases, database_def
-from nodes.sql.schema import EntryKind, Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import EntryKind, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.decisions import SqliteDecisions

@@ -77,7 +77,7 @@ from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.reporter import Reporter
 from nodes.replicas.router import Router
 from nodes.replicas.slow_disk import SlowDiskDetector
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import DiskFull, ErrorInfo, ReplicaStopped, Unavailable
 from txstore.protocol import ids

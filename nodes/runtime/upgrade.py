@@ -14,6 +14,7 @@ from nodes.sql import sequences
 from nodes.sql.schema import CATALOG_TABLE, INT, EntryKind, IndexDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from txstore.errors import StoreDamaged
+from txstore.protocol.quoting import escape_name
 
 MAX_NAMED_OBJECTS = 5
 
@@ -53,7 +54,7 @@ def has_obsolete_form(entry: TableDef) -> bool:
         return False
     if entry.kind == EntryKind.TABLE and entry.id != CATALOG_TABLE:
         # PostgreSQL does not know the table, or one of its CHECKs.
-        return not entry.sql_name or any(check.name.replace('"', '""') not in entry.script for check in entry.checks)
+        return not entry.sql_name or any(escape_name(check.name) not in entry.script for check in entry.checks)
     if entry.kind == EntryKind.SEQUENCE:
         is_schema_first = len(entry.depends_on) > 1 and entry.depends_on[1].startswith(entry.depends_on[0])
         return is_schema_first or len(entry.columns) < len(sequences.COLUMNS)

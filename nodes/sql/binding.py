@@ -16,7 +16,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.sql import keys
+from nodes.sql.fragments import Fragment
 from nodes.sql.literals import has_plain_form
+from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import (
     EXPLAIN_COLUMNS,
     MAX_INSERTED_ROWS,
@@ -32,7 +34,7 @@ from nodes.sql.plan import (
     SearchPlan,
     ShardSql,
 )
-from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, Fragment, Lock, LockMode, RowLocks, TableDef, WaitPolicy
+from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.time_budget import check_copies

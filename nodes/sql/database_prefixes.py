@@ -12,6 +12,7 @@ from __future__ import annotations
 from nodes.grammar import NameUse, uses_of_names
 from nodes.sql.text import StatementText
 from txstore.protocol.lexer import Token, name, tokenize
+from txstore.protocol.quoting import escape_name
 
 # These functions take the name of a relation as a string.
 TAKE_NAMES = ("to_regclass", "nextval", "currval", "setval", "pg_get_serial_sequence")
@@ -32,7 +33,7 @@ def without_database(stmt: StatementText, database: str) -> StatementText:
     """Returns the statement with spaces in place of the `database` and its dot, so that errors keep their positions."""
     if _COMPUTED_NAME in stmt.sql:
         stmt = _with_local_computed_names(stmt)
-    if database.replace('"', '""').casefold() not in stmt.sql.casefold():
+    if escape_name(database).casefold() not in stmt.sql.casefold():
         return stmt
     tokens = tokenize(stmt.sql)
     words = [token.text for token in tokens]

@@ -10,10 +10,12 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import asdict, replace
 
-from nodes.sql.schema import BIGINT, ColumnDef, DatabaseDef, EntryKind, Locale, TableDef, literal, quote
+from nodes.sql.schema import BIGINT, ColumnDef, DatabaseDef, EntryKind, Locale, TableDef
+from nodes.sql.values.engine_literals import literal
 from txstore.errors import BadRequest
 from txstore.protocol.database_commands import set_locale_sql, setting_clause
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, marker_name
+from txstore.protocol.quoting import quote
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
 from txstore.protocol.restoring import restore_of
 

@@ -21,7 +21,10 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql import schema
-from nodes.sql.schema import FeedPart, Lock, LockMode, TableDef
+from nodes.sql.fragments import FeedPart, FeedScan, Fragment, ShardRows
+from nodes.sql.locks import Lock, LockMode
+from nodes.sql.schema import TableDef
+from nodes.sql.values.engine_literals import literal
 from nodes.sql.values.types import to_client
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.feed import Changes, RowChange
@@ -33,7 +36,7 @@ type Span = tuple[int, int]  # the timestamps from the first one on, and below t
 
 _POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab])_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool, int]).decode
-_decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
+_decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
 
 class FeedPhase(StrEnum):
@@ -203,10 +206,10 @@ def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) ->
         return position
     if position < len(origins) and origins[position] >= 0:
         return origins[position]
-    return schema.literal(copy.columns[position].missing_value)
+    return literal(copy.columns[position].missing_value)
 
 
-def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_bytes: int) -> schema.Fragment:
+def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_bytes: int) -> Fragment:
     """Returns the fragment that reads a stream from the position on. Each shard runs the same one.
 
     It names a lock on the whole table, so that its snapshot waits for the commits in flight.
@@ -219,12 +222,10 @@ def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_byt
     ts = max(stream.after, position.ts + int(position.phase != FeedPhase.NONE and source < reached))
     key = position.key if source == reached and ts == position.ts else []
     keys = [table.columns[position].sql for position in table.primary_key]
-    since = schema.FeedScan(
-        ts, key, table.physical, keys, stream.values, limit, max_bytes, stream.part, stream.identity
-    )
+    since = FeedScan(ts, key, table.physical, keys, stream.values, limit, max_bytes, stream.part, stream.identity)
     entries = [(table.id, table.version)]
     locks = [Lock(table.id, b"", LockMode.S)]
-    return schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)
+    return Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)
 
 
 def columns_of(table: TableDef) -> list[Column]:

@@ -17,13 +17,15 @@ from msgspec.structs import replace
 
 from nodes.sql import tree
 from nodes.sql.gather.reads import RowFilter, best_index, compared_of, index_search
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.outline import generic_filter, usable_equalities
 from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, IndexGain, Scan, WantedIndex
 from nodes.sql.pushdown.operators import case_template
-from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, IndexDef, IndexKey, TableDef, WaitPolicy, quote
+from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, IndexDef, IndexKey, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values.collations import Casing
 from txstore.protocol import temporary
+from txstore.protocol.quoting import quote
 
 MAX_INDEXES = 3  # for one plan
 MAX_COLUMNS = 6

@@ -18,6 +18,7 @@ from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
 from nodes.sql.values.text_format import is_small_number
 from txstore.protocol.lexer import split_literals
+from txstore.protocol.quoting import quote_literal
 
 MAX_ELEMENTS = 200  # of an array or an IN list that becomes a parameter
 MAX_JSON_CONTAINERS = 5_000
@@ -125,7 +126,7 @@ class SplitText:
         if kinds <= _INTEGER_KINDS and not cast:
             return "'{" + ",".join(values) + "}'::bigint[]"
         if kinds == {STRING}:
-            return "'" + arrays.to_text(values, str).replace("'", "''") + "'" + (cast and f"{cast}[]")
+            return quote_literal(arrays.to_text(values, str)) + (cast and f"{cast}[]")
         return ""
 
 

@@ -16,7 +16,9 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import TEXT, ForeignKeyDef, Fragment, LockMode, RowLocks, SequenceState, TableDef, WaitPolicy
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import LockMode, RowLocks, WaitPolicy
+from nodes.sql.schema import TEXT, ForeignKeyDef, SequenceState, TableDef
 from txstore.errors import ErrorInfo
 from txstore.protocol.effects import Effect
 from txstore.protocol.namespaces import UNKNOWN_NAMESPACE

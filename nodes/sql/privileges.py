@@ -17,7 +17,8 @@ from itertools import product
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import ALL_APPLICATIONS, BIGINT, ROUTINES, ColumnDef, EntryKind, IndexDef, RolesDef, TableDef
+from nodes.sql.fragments import ALL_APPLICATIONS
+from nodes.sql.schema import BIGINT, ROUTINES, ColumnDef, EntryKind, IndexDef, RolesDef, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.requests import StatementContext
 from txstore.protocol.roles import (

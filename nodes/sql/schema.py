@@ -1,4 +1,4 @@
-"""Defines the catalog's entries, schema changes and fragments, which `s0`, the engines and the planner share.
+"""Defines the catalog's entries and their changes, which `s0`, the engines and the planner share.
 
 Every schema object is an entry of the catalog (`TableDef`), and `EntryKind` lists their kinds. Only tables, indexes and
 sequences have rows. A schema change increases the catalog version, and stamps it on the entries that it changes. Ids
@@ -11,18 +11,16 @@ columns of an entry only grow, and older plans can still read older snapshots. P
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
 from enum import IntEnum, StrEnum
 from typing import Any
 
 import msgspec
 
 from txstore.protocol.namespaces import local_name
+from txstore.protocol.quoting import quote
 from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import NO_GRANTS, Privileges, Role
 from txstore.protocol.schema_log import SourceServer
-from txstore.protocol.versions import VersionScan
 
 # The types that the engine compares and computes with (values/types.py).
 SMALLINT = "SMALLINT"
@@ -94,26 +92,6 @@ class ConstraintTiming(IntEnum):
 SHARD_SLOTS = 1024  # a shard key is hashed to one of these, and each shard owns a range of them (shard_map.py)
 CATALOG_TABLE = 1  # the id of the system table on s0 that lists all others
 UNCOMMITTED = (1 << 63) - 1  # stands for the commit timestamp of a transaction that is still open
-
-
-def quote(name: str) -> str:
-    """Returns the name as a quoted identifier, for the engine or for PostgreSQL."""
-    return '"' + name.replace('"', '""') + '"'
-
-
-def literal(value: Any) -> str:
-    """Returns the engine's SQL for a value in the engine's form."""
-    if value is None:
-        return "NULL"
-    if isinstance(value, str):
-        return "'" + value.replace("'", "''") + "'"
-    if isinstance(value, bytes):
-        return f"x'{value.hex()}'"
-    if not isinstance(value, float):
-        return f"({int(value)})" if value < 0 else str(int(value))
-    # SQLite has no literal for infinity, but reads this number as it.
-    text = "9e999" if math.isinf(value) else repr(abs(value))
-    return f"(-{text})" if math.copysign(1.0, value) < 0 else text
 
 
 class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
@@ -552,194 +530,3 @@ class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
 
 
 NO_LAYER = CatalogLayer()
-
-
-class LockMode(StrEnum):
-    """The mode of a lock in a plan. The first five are those of multiple granularity locking (nodes/core/locks.py)."""
-
-    IS = "IS"  # intention shared: there are shared locks further down
-    IX = "IX"  # intention exclusive
-    S = "S"  # shared
-    SIX = "SIX"  # S and IX together
-    X = "X"  # exclusive
-    KS = "KS"  # PostgreSQL's FOR KEY SHARE, which only a full key can have
-    NX = "NX"  # PostgreSQL's FOR NO KEY UPDATE, likewise
-    NONE = ""  # No lock has this mode. As a `row_mode`, it says that a row needs the full S or X.
-
-
-INTENTION_MODES = (LockMode.IS, LockMode.IX)
-
-
-class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/transactions.md#locks).
-
-    `table` is an entry's id or its `definition_id`. `key` is an encoded key or key prefix (`keys.encode`), or b"" for
-    the whole table on that shard.
-    """
-
-    table: int
-    key: bytes
-    mode: LockMode
-
-    @property
-    def is_intention(self) -> bool:
-        return self.mode in INTENTION_MODES
-
-    @property
-    def is_on_definition(self) -> bool:
-        return self.table < 0
-
-
-class WaitPolicy(IntEnum):
-    """Says what a statement does about a row that another transaction has locked. The values are sent to shards."""
-
-    WAIT = 0
-    NOWAIT = 1
-    SKIP_LOCKED = 2
-
-
-class RowLocks(msgspec.Struct, array_like=True, frozen=True):
-    """Asks a shard to lock each row that SELECT … FOR UPDATE (`mode` X or NX) or FOR SHARE (S) returns.
-
-    The last `keys` values of a row are its key, and the shard strips them. If `keys` is 0, the plan's locks suffice.
-    NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
-    means all); it returns no rows if the fragment's own `locks` are not free.
-
-    If it `peeks`, it returns the free rows without locking them, so that PostgreSQL can first choose among them. A peek
-    that `is_page` returns its rows like any other page of a gathered read.
-    """
-
-    mode: LockMode
-    wait: WaitPolicy
-    keys: int
-    limit: int = -1
-    peeks: bool = False
-    is_page: bool = False
-    is_key_share: bool = False  # the clause is FOR KEY SHARE, for which `mode` S is stronger than needed
-
-
-class FeedPart(IntEnum):
-    """Says which of a table's changes a `FeedScan` returns. The values are sent to shards."""
-
-    ALL_CHANGES = 0
-    # A table with a hidden key has these two parts instead, because a row may move to another key.
-    DELETES = 1
-    UPSERTS = 2
-    FIRST_ROWS = 3  # inserts all rows of a new table
-    LAST_ROWS = 4  # deletes all rows of a replaced table
-
-
-class FeedScan(msgspec.Struct, array_like=True, frozen=True):
-    """Asks a shard for the changes of a table, for a change feed (feed.py).
-
-    The changes are those committed after `ts`, except for those of the commit `ts + 1` up to the row `key`. `table`,
-    `keys` (the primary key) and `columns` are the engine's SQL. The shard stops after `limit` changes, or when it has
-    `max_bytes` and a whole transaction. `identity` has the positions in `columns` of a primary key that is not the
-    engine's.
-    """
-
-    ts: int
-    key: list[Any]
-    table: str
-    keys: list[str]
-    columns: list[str]
-    limit: int
-    max_bytes: int
-    part: FeedPart = FeedPart.ALL_CHANGES
-    identity: list[int] = []
-
-
-# In `Revocation.users`, this stands for all applications, because a transaction's id does not tell their roles apart.
-ALL_APPLICATIONS = -1
-
-
-class Revocation(msgspec.Struct, array_like=True, frozen=True):
-    """Marks a schema change that takes privileges away, and that these `users` must not hold off.
-
-    If one of their transactions has a lock that it needs on one of the `entries`, the change does not wait long, but
-    aborts it. These are ids as in `Lock.table`.
-    """
-
-    entries: tuple[int, ...]
-    users: tuple[int, ...]
-
-
-class Fragment(msgspec.Struct, array_like=True):
-    """A fragment is the part of a bound statement that one shard runs."""
-
-    statement: int  # the number of the statement within its request
-    sql: str  # in the engine's dialect, over the physical tables; `?1`..`?n` are `params`
-    params: list[Any]
-    tables: list[tuple[int, int]]  # the (table id, version) pairs that it was planned with
-    locks: list[Lock]  # these cover the keys that it searches, and include the intention locks above them
-    writes: bool
-    snapshot_sql: str = ""  # a read's SQL as of the timestamp in `?{n+1}`; without a table it takes no timestamp
-    ddl: Change | None = None
-    catalog: int = -1  # the catalog version that it was planned with, which `s0` compares; -1 skips the check
-    expect_rows: int = -1  # -1 if no count is expected, or if the gateway checks it over all shards
-    point: bool = False  # it reads or writes by full key only
-    rows: RowLocks | None = None  # with SKIP_LOCKED and a `limit`, the last two parameters are LIMIT and OFFSET
-    condition: tuple[int, int] = (0, 0)  # the start and end of the WHERE clause in `sql`, if it has one
-    dependencies: tuple[tuple[int, int], ...] = ()  # like `tables`, for other entries that the plan relies on
-    is_narrow: bool = False  # it reads a key prefix, which usually has few rows
-    since: FeedScan | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
-    read_ts: int = 0  # a step of a transaction reads this snapshot and its own writes, and does not take the `locks`
-    versions: VersionScan | None = None  # the snapshot reads these for a backup instead of running SQL
-    spills_ddl: bool = False  # the `ddl` takes effect for the transaction's next step, and not only at its commit
-    absent: tuple[str, ...] = ()  # the plan is stale if an entry has one of these names
-    needs_rows: bool = False  # on an empty table it does nothing and returns nothing, so a shard may skip it
-    revocation: Revocation | None = None
-    unchanged_since: int = 0  # it fails if a commit after this snapshot has changed a row that it locks
-    # The name, id and version (0: absent) of each entry that gives the role its privileges. These are not locked.
-    grants: list[tuple[str, int, int]] = []
-    batch: list[list[Any]] = []  # a write by key runs once with each of these, in place of `params`
-    is_ready: bool = False  # the `batch` has the new rows as they are stored, and the `locks` have X on their keys
-    keeps_rows: bool = False  # it deletes no row, and changes no key
-    # If the error of a duplicate may show its key, an INSERT's rows begin here in `params`, or in each item of `batch`.
-    shows_rows_from: int = -1
-    is_scan: bool = False  # it reads its table without a bound on the first key column; only the statistics use this
-    # If the entries of an index do not keep their values, this has the texts for such an error (gather/duplicates.py).
-    shown_values: dict[bytes, str] | None = None
-    shows_row_key: bool = False  # such an error may show the primary key of the row to which an entry points
-
-    @property
-    def is_insert(self) -> bool:
-        """Returns whether this is an INSERT, which is the only write by key that has no WHERE clause."""
-        return self.writes and self.point and self.condition[0] == self.condition[1]
-
-    def locked_keys(self, table: int) -> list[bytes]:
-        """Returns the encoded keys and key prefixes under which it may use rows of the table. b"" stands for all."""
-        return [lock.key for lock in self.locks if lock.table == table and not lock.is_intention] or [b""]
-
-
-def has_only_ready_rows(fragments: Sequence[Fragment]) -> bool:
-    """Returns whether every write among the fragments only inserts finished rows (`Fragment.is_ready`)."""
-    return all(fragment.is_ready or not fragment.writes for fragment in fragments)
-
-
-WIDE_BYTES = 4 << 10  # moving a larger version to the history takes noticeable time and room
-
-
-class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
-    """A row image describes one changed row and names the version that it replaces.
-
-    `old_key` and `old_ts` identify that version. For an insert, `old_key` is None and the new key must be free. `row`
-    has all column values in order, or is None for a delete. If the key changes, `row` has the new key.
-    See docs/architecture/storage.md#row-images.
-    """
-
-    table: int
-    old_key: list[Any] | None
-    old_ts: int
-    row: list[Any] | None
-    old_bytes: int = 0  # the size of the old version if that is over WIDE_BYTES, and otherwise 0
-    is_reinsert: bool = False  # the old row was deleted, and `row` is another one that has taken its key
-
-
-class ShardRows(msgspec.Struct, array_like=True):
-    """Holds a fragment's rows (from SELECT or RETURNING), and the number of rows that it changed or returned. A
-    search also says how many rows it has `scanned`."""
-
-    rows: list[list[Any]]
-    row_count: int
-    scanned: int = 0

@@ -11,7 +11,9 @@ from collections.abc import Sequence
 import msgspec
 
 from nodes.sql.binding import KeyLocator, placeholders
-from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, LockMode, SequenceDef, SequenceState, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock, LockMode
+from nodes.sql.schema import BIGINT, ColumnDef, SequenceDef, SequenceState, TableDef
 from nodes.sql.shard_map import ShardMap
 
 # Despite its name, the key column "one" holds the sequence's id.

@@ -20,6 +20,7 @@ from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.classifier import command_name
 from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
+from txstore.protocol.quoting import escape_name
 from txstore.protocol.requests import Params
 
 MAX_LENGTH = 1_000_000
@@ -144,7 +145,7 @@ def identifiers_in(sql: str) -> set[str]:
             continue
         quote, value = value_of(sql, parts)
         if quote == '"':
-            names.update(_quoted_names('"' + value.replace('"', '""')))
+            names.update(_quoted_names('"' + escape_name(value)))
             continue
         for spelling in {value, _ELEMENT_QUOTING.sub(r"\1", value)}:
             paths = spelling.strip().split(".")[-2:]  # within a string, even a name such as a-b needs no quotes

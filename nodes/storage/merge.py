@@ -12,14 +12,15 @@ from collections.abc import Sequence
 
 import apsw
 
+from nodes.sql.fragments import ShardRows
 from nodes.sql.plan import MATCHES, BoundStatement, MergePlan
-from nodes.sql.schema import ShardRows, quote
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.sql.values.functions import close_scratch_connection, scratch_connection
 from nodes.sql.values.text_format import format_rows
 from nodes.sql.values.types import to_client
 from nodes.storage.sqlite.connection import collect_rows
 from txstore.errors import ExpectationFailed, StoreError, TooLarge, internal_error
+from txstore.protocol.quoting import quote
 from txstore.protocol.requests import Result, Value
 
 

@@ -40,6 +40,7 @@ from nodes.postgres.execution.undoing import FindRivals, JudgeRows, UndoRows
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
+from nodes.sql.fragments import ShardRows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows
 from nodes.sql.gather.steps import (
@@ -54,7 +55,7 @@ from nodes.sql.gather.steps import (
 )
 from nodes.sql.moving import MatchRows, RowSearch
 from nodes.sql.plan import BoundStatement
-from nodes.sql.schema import EntryKind, ShardRows
+from nodes.sql.schema import EntryKind
 from nodes.sql.undo import CountQuery, CountRows, LocateChanged
 from nodes.storage.merge import results_of
 from nodes.storage.sqlite.split import CopySlots

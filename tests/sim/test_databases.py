@@ -18,7 +18,9 @@ from nodes.postgres import worker
 from nodes.postgres.client import connection
 from nodes.sql import keys
 from nodes.sql.ddl import databases, planner
-from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock
+from nodes.sql.schema import CATALOG_TABLE, TEXT, Change
 from tests.nodes.core.txn.fakes import select
 from tests.nodes.core.txn.spilling_shard import TXN, SpillingShard
 from tests.nodes.storage.bank import ACCOUNTS

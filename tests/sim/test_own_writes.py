@@ -10,7 +10,8 @@ import pytest
 
 from nodes.gateway.execution import access
 from nodes.gateway.execution.own_rows import OwnRows
-from nodes.sql.schema import Fragment, Lock
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock
 from tests.sim.env.runtime import SimEnvironment
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep

@@ -18,7 +18,10 @@ from msgspec.structs import replace
 from nodes.core.engine import StoreBlocked
 from nodes.core.locks import Mode
 from nodes.core.txn.messages import Finish, Outcome, StepResponse, Voted
-from nodes.sql.schema import Change, ColumnDef, Fragment, Image, Lock, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.locks import Lock
+from nodes.sql.schema import Change, ColumnDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.rewind import rewind_shard
 from nodes.storage.sqlite.view import StoreView

@@ -14,7 +14,7 @@ from nodes.core.txn.participant.state import FLUSH_TICKS
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from tests.nodes.core.txn.fakes import execute
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import lockstep

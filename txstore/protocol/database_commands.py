@@ -16,6 +16,7 @@ from itertools import islice
 
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import lexer
+from txstore.protocol.quoting import quote, quote_literal
 
 
 class DatabaseAction(StrEnum):
@@ -87,18 +88,14 @@ def setting_text(name: str, values: list[str]) -> str:
     """Returns the text that the setting `name` gets if SET has this list of values."""
     if name == "search_path":
         # A name that is not a plain identifier in lower case needs quotes.
-        values = [
-            schema if re.fullmatch("[a-z_][a-z0-9_]*", schema) else '"' + schema.replace('"', '""') + '"'
-            for schema in values
-        ]
+        values = [schema if re.fullmatch("[a-z_][a-z0-9_]*", schema) else quote(schema) for schema in values]
     return ", ".join(values)
 
 
 def setting_clause(name: str, text: str) -> str:
     """Returns the SET clause of ALTER DATABASE that gives the setting `name` this text."""
     values = (schemas_in(text) or [""]) if name == "search_path" else [text]
-    constants = ["'" + value.replace("'", "''") + "'" for value in values]
-    return 'SET "' + name.replace('"', '""') + '" TO ' + ", ".join(constants)
+    return f"SET {quote(name)} TO {', '.join(map(quote_literal, values))}"
 
 
 def schemas_in(search_path: str) -> list[str]:

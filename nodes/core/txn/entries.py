@@ -15,7 +15,9 @@ import msgspec
 from nodes.core.locks import Mode
 from nodes.core.txn.messages import KeyBinding
 from nodes.core.txn.old_ddl import converted_prepare
-from nodes.sql.schema import Change, Image, ShardRows
+from nodes.sql.fragments import ShardRows
+from nodes.sql.images import Image
+from nodes.sql.schema import Change
 from txstore.errors import ErrorInfo
 
 FENCED = "fenced"  # the reason of an abort that a fence caused

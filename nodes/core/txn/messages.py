@@ -24,7 +24,7 @@ an interactive transaction may also name an *anchor*: a shard that commits it if
 group, which answers with `Outcome`. Messages may be lost, duplicated, reordered or delayed; ids make them idempotent.
 
 In all messages, `txn` is a transaction id, `gateway` and `leader` are node numbers, and `request_id` matches an answer
-to its request. A *fragment* is the part of a statement that one shard runs (nodes/sql/schema.py).
+to its request. A *fragment* is the part of a statement that one shard runs (nodes/sql/fragments.py).
 
 These messages use the tags 1-39, and some from 200 up. A tag must be unique in `NodeMessage` (nodes/messages.py).
 See docs/architecture/transactions.md#two-phase-commit.
@@ -39,7 +39,8 @@ import msgspec
 
 from nodes.core.locks import Mode
 from nodes.core.oracle import TimestampRequest, TimestampResponse
-from nodes.sql.schema import Fragment, SequenceState, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.schema import SequenceState
 from txstore.errors import Conflict, ErrorInfo
 from txstore.protocol import ids
 

@@ -33,7 +33,7 @@ from nodes.core.txn.messages import (
     SnapshotRows,
 )
 from nodes.gateway.host import GatewayHost
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 
 KEEP_POLLING_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
 # The polling interval is a quarter of the allowed staleness, within these bounds.

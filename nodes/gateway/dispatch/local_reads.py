@@ -28,7 +28,7 @@ from nodes.core.locks import CONFLICT, JOIN, MODES, Mode, Resource
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import LeaderState, ReadIndexRequest, ReadIndexResponse
 from nodes.gateway.host import GatewayHost
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 
 MAX_SHARDS = 16  # with more shards, most requests would concern shards that the statement never reads
 MAX_PAIRED_REPLICAS = 3  # among this many, the leader and the gateway are a majority

@@ -40,7 +40,7 @@ from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Canceller, Future
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from txstore.errors import BadRequest, NotFound, StoreError, Unavailable
 
 RESEND_TICKS = 20

@@ -35,13 +35,15 @@ from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes
 from nodes.sql.gather.changes import TableDelta, TableWriter
 from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_check
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
 from nodes.sql.gather.rows import Row
+from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
-from nodes.sql.schema import ConstraintTiming, Fragment, Lock, LockMode, SequenceState, WaitPolicy
+from nodes.sql.schema import ConstraintTiming, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import StatementContext

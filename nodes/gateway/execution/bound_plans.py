@@ -24,10 +24,10 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.bound.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.bound.searches import SelectRun, search_operators
 from nodes.sql.bound.writes import ChangeRun, InsertRun, UpdateRun
+from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundChange, BoundInsert, BoundSelect, BoundStatement, BoundUpdate, GatherStatement
-from nodes.sql.schema import ShardRows
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge

@@ -50,8 +50,8 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
+from nodes.sql.locks import RowLocks, WaitPolicy
 from nodes.sql.plan import PlanKind, Scan, TriggerEvent
-from nodes.sql.schema import RowLocks, WaitPolicy
 from txstore.errors import ConstraintViolation, LockNotAvailable, TooLarge
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES

@@ -17,8 +17,8 @@ import msgspec
 
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, decoded
+from nodes.sql.fragments import Fragment
 from nodes.sql.plan import EXPLAIN_COLUMNS, BoundStatement, ExplainFormat
-from nodes.sql.schema import Fragment
 from nodes.sql.values import types
 from txstore.protocol.requests import Result
 

@@ -64,8 +64,8 @@ from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import stopped_statement
+from nodes.sql.locks import LockMode, WaitPolicy
 from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TimeInput, TopN
-from nodes.sql.schema import LockMode, WaitPolicy
 from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted

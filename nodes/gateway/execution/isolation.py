@@ -20,8 +20,9 @@ from typing import TypeVar
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, PlanKind
-from nodes.sql.schema import Fragment, WaitPolicy
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
 

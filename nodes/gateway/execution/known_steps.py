@@ -20,9 +20,9 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import decoded, try_inline
 from nodes.sql.bound.evaluation import NeedsPostgres
+from nodes.sql.fragments import ShardRows
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement, GatherStatement, PlanKind
-from nodes.sql.schema import ShardRows
 from nodes.sql.sequences import after, distance
 from nodes.sql.values.text_format import written_rows
 from txstore.protocol.requests import Value

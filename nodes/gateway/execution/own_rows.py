@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 
 MAX_KEYS = 2_000  # beyond this many, each write touches its whole table
 MAX_KEY_BYTES = 200  # so does a write with a longer key

@@ -22,14 +22,16 @@ from nodes.gateway.execution.access import LatestAccess, LockingAccess, ShardAcc
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.gateway.failures.errors import table_changed
 from nodes.postgres.execution.exclusion import CheckExclusion
+from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.moving import RowSearch
 from nodes.sql.plan import BoundStatement, IndexedTable
-from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, LockMode, ShardRows, TableDef
+from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.undo import CountQuery
 from txstore.errors import SnapshotTooOld, TooLarge

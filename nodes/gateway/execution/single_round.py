@@ -21,11 +21,12 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import plan_check, with_grants
 from nodes.gateway.execution.statements import Rows, decoded, try_inline
 from nodes.sql.bound.writes import InsertRun, UpdateRun
+from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, GatherStatement
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, Fragment, ShardRows
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef
 from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
 from txstore.protocol.requests import Result

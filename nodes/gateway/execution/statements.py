@@ -36,11 +36,11 @@ from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound.evaluation import FALLBACKS
 from nodes.sql.bound.writes import UpdateRun
 from nodes.sql.conversion import UNCONVERTED
+from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement, BoundUpdate, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.privileges import DENIED_WRITE
-from nodes.sql.schema import Fragment, ShardRows
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.storage.merge import results_of

@@ -29,10 +29,12 @@ from nodes.gateway.tasks import Task
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.sql.feed import PAGE_BYTES
+from nodes.sql.fragments import FeedPart, FeedScan, Fragment
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.steps import PlanRead
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import BoundStatement, GatherPlan, IndexedTable, Scan
-from nodes.sql.schema import CATALOG_TABLE, FeedPart, FeedScan, Fragment, Lock, LockMode, TableDef
+from nodes.sql.schema import CATALOG_TABLE, TableDef
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES
 

@@ -23,9 +23,11 @@ from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
 from nodes.gateway.statistics.table_counters import TableCounters
 from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.messages import LockWaited
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import INTENTION_MODES
 from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import INTENTION_MODES, Fragment, TableDef
+from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.roles import FIRST_USER, SET_PRIVILEGES, SET_ROLES

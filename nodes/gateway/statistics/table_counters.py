@@ -11,7 +11,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from nodes.gateway.failures.errors import TableOf
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, Image, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import CATALOG_TABLE, EntryKind, TableDef
 from txstore.protocol import temporary
 from txstore.protocol.workload import SYSTEM_PREFIX, TableCounts
 

@@ -18,12 +18,12 @@ from itertools import pairwise, takewhile
 
 from nodes.pgwire import tuning
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
-from nodes.postgres.client.connection import quote_literal
 from nodes.sql import text
 from nodes.sql.routines import returns_trigger
 from nodes.sql.text import TextKind
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, tokenize
+from txstore.protocol.quoting import quote_literal
 
 # These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))

@@ -13,11 +13,12 @@ from contextlib import closing, suppress
 from functools import cache, lru_cache
 from pathlib import Path
 
-from nodes.postgres.client.connection import COLLATIONS_DATABASE, PostgresConnection, PostgresLost, quote_literal
+from nodes.postgres.client.connection import COLLATIONS_DATABASE, PostgresConnection, PostgresLost
 from nodes.postgres.client.temp_files import space
 from nodes.sql.schema import Locale
 from nodes.sql.values.collations import Collation
 from txstore.errors import BadRequest
+from txstore.protocol.quoting import quote_literal
 
 MAX_CACHED_LENGTH = 200  # the keys of longer texts are not cached
 # No function of PostgreSQL returns ICU's sort key, but `hashtextextended` hashes that key. Three seeds give 192 bits.

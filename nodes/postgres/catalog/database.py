@@ -33,7 +33,7 @@ from nodes.postgres.catalog.bodies import adapted_function, with_bounded_memory
 from nodes.postgres.catalog.collations import fold
 from nodes.postgres.catalog.databases import listing_sql
 from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keywords
-from nodes.postgres.client.connection import FILE_FUNCTIONS, FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.postgres.client.connection import FILE_FUNCTIONS, FIRST_USER_ID, PostgresConnection
 from nodes.postgres.client.temp_files import CACHE_DATABASE
 from nodes.sql import routines
 from nodes.sql.catalog import Catalog, name_in_catalog
@@ -47,6 +47,7 @@ from nodes.sql.values import collations, types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID, StatementContext
 from txstore.protocol.roles import ADMIN
 

@@ -17,7 +17,7 @@ import msgspec
 import xxhash
 
 from nodes.core.engine import Evaluator
-from nodes.postgres.client.connection import FIRST_USER_ID, quote_literal
+from nodes.postgres.client.connection import FIRST_USER_ID
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database, settings_by_role
 from nodes.sql.ddl.scripts import with_loadable_script
@@ -26,6 +26,7 @@ from nodes.sql.privileges import Roles
 from nodes.sql.schema import NO_LAYER, SHARED_KINDS, CatalogLayer, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import StatementContext
 
 _SHARED = "*"  # stands for the namespace of the entries that all databases see

@@ -10,9 +10,9 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from nodes.postgres.client.connection import quote_literal
 from nodes.sql.privileges import Roles
 from nodes.sql.schema import EntryKind, TableDef
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.roles import ADMIN, PUBLIC, Grant, Privileges
 
 # This maps each kind of entry that has an owner to the SQL that finds its id by its name, its word in GRANT, and the

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable
 from itertools import accumulate, pairwise
 
-from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection
 from nodes.sql import text, tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.text import TextKind
@@ -24,6 +24,7 @@ from nodes.sql.tree import CoercionForm, Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol.lexer import Token, tokenize
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)

@@ -34,7 +34,8 @@ from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres.client import sandbox
 from nodes.postgres.client.builds import explained, refuse_missing_locale
 from nodes.postgres.client.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
-from nodes.sql.schema import Locale, literal
+from nodes.sql.schema import Locale
+from nodes.sql.values.engine_literals import literal
 from txstore.errors import (
     IS_STATEMENT_TIMEOUT,
     BadRequest,
@@ -428,11 +429,6 @@ def cells(result: Result) -> Cells:
     get = result.get_value
     columns = range(result.nfields)
     return [[get(row, column) for column in columns] for row in range(result.ntuples)]
-
-
-def quote_literal(text: str) -> str:
-    """Returns PostgreSQL's literal for a text."""
-    return "'" + text.replace("'", "''") + "'"
 
 
 def _disk_full(reason: str) -> DiskFull:

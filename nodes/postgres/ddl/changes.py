@@ -26,7 +26,6 @@ from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import ddl_time_literals, needs_soft_errors, with_calls
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
@@ -85,7 +84,6 @@ from nodes.sql.schema import (
     Locale,
     SequenceState,
     TableDef,
-    quote,
 )
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import ParameterStyle
@@ -94,6 +92,7 @@ from txstore.protocol import database_commands, temporary
 from txstore.protocol.classifier import is_truncate, is_type_command
 from txstore.protocol.database_commands import DatabaseAction
 from txstore.protocol.lexer import tokenize
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.

@@ -17,11 +17,11 @@ import msgspec
 
 from nodes.postgres.catalog.bodies import refuse_markers, restored_function
 from nodes.postgres.catalog.database import TABLE_KINDS, EmbeddedDatabase, ObjectName, ObjectNames
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.ddl import grants
 from nodes.sql.ddl.diff import Objects
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.schema import ROUTINES, EntryKind
+from txstore.protocol.quoting import quote_literal
 
 
 def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:

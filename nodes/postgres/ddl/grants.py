@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from nodes.grammar import syntax_of
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import OWNED_KINDS, as_json, database_sql, hand_over_sql
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.session.context import enter, leave
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, require_database
@@ -24,9 +23,10 @@ from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
-from nodes.sql.schema import EntryKind, TableDef, quote
+from nodes.sql.schema import EntryKind, TableDef
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.lexer import name, tokenize
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.roles import ADMIN, Privileges
 
 # The catalog has no entries for these kinds of objects.

@@ -14,11 +14,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from nodes.postgres.client.connection import PostgresConnection, quote_literal
+from nodes.postgres.client.connection import PostgresConnection
 from nodes.sql.catalog import Catalog
 from nodes.sql.text import identifiers_in
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, split_statements, tokenize, words_of
+from txstore.protocol.quoting import quote_literal
 
 
 class TriggerSwitch(NamedTuple):

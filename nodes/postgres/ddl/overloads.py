@@ -22,6 +22,7 @@ from nodes.sql.routines import Call, calls_in
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import name, tokenize
+from txstore.protocol.quoting import escape_name
 
 _TYPES = (EntryKind.TYPE, EntryKind.DOMAIN)
 
@@ -54,7 +55,7 @@ def callers(entries: Catalog, dry_run: DryRun) -> list[TableDef]:
     calling: dict[str, TableDef] = {}
     for call in sorted(_contested_calls(entries, dry_run)):
         # Searching for these words spares parsing most scripts.
-        words = [word.replace('"', '""') for word in call if word != "public"]
+        words = [escape_name(word) for word in call if word != "public"]
         for entry in entries.by_name.values():
             if all(word in entry.script for word in words) and call in calls_in(entry.script):
                 if entry.job_id:

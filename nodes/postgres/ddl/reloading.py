@@ -19,12 +19,12 @@ from msgspec.structs import replace
 
 from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase, drop_keyword, may_check_domains
 from nodes.postgres.catalog.rewriting import script_with_calls
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.loader import suspend_rules_sql
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.introspection import PgObject
-from nodes.sql.schema import ROUTINES, EntryKind, TableDef, quote
+from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
+from txstore.protocol.quoting import quote, quote_literal
 
 # After ALTER DOMAIN … DROP CONSTRAINT, PostgreSQL fails in a savepoint unless a write has flushed its invalidations.
 _EMPTY_WRITE = "DELETE FROM pg_catalog.txstore_loaded WHERE false"

@@ -25,12 +25,13 @@ from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import database_def, require_database
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.privileges import ROLES_ENTRY, Roles
-from nodes.sql.schema import EntryKind, TableDef, quote
+from nodes.sql.schema import EntryKind, TableDef
 from nodes.sql.text import ParameterStyle, StatementText, TextKind
 from txstore.errors import BadRequest
 from txstore.protocol import database_commands, temporary
 from txstore.protocol.database_commands import DatabaseAction
 from txstore.protocol.lexer import Token, tokenize
+from txstore.protocol.quoting import quote
 from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import ADMIN, DATABASE_OWNER
 from txstore.protocol.schema_log import LoggedStatement, SourceServer

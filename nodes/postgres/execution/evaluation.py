@@ -35,7 +35,6 @@ from nodes.postgres.client.connection import (
     Cells,
     PostgresLost,
     Result,
-    quote_literal,
     result_too_large,
     size_of,
 )
@@ -54,7 +53,7 @@ from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
-from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, EntryKind, SequenceState, TableDef, quote
+from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, EntryKind, SequenceState, TableDef
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import uses_name
 from nodes.sql.values import types
@@ -62,6 +61,7 @@ from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSuppor
 from txstore.protocol.effects import Effect
 from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column
 from txstore.protocol.requests import Result as StatementResult
 

@@ -18,7 +18,7 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import Result, quote_literal
+from nodes.postgres.client.connection import Result
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, encoded_steps
 from nodes.postgres.session.context import leave
@@ -28,6 +28,7 @@ from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable
+from txstore.protocol.quoting import quote_literal
 
 # These limit a batch of changed rows.
 BATCH_ROWS = 5_000

@@ -21,18 +21,20 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.databases import suffix_of
-from nodes.postgres.client.connection import Result, drop_database, quote_literal
+from nodes.postgres.client.connection import Result, drop_database
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
 from nodes.postgres.session.context import leave_sql
 from nodes.postgres.worker import process
 from nodes.sql.databases import database_def
+from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.schema import ColumnDef, EntryKind, ShardRows, TableDef, quote
+from nodes.sql.schema import ColumnDef, EntryKind, TableDef
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, TooLarge, Unavailable
 from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import StatementContext
 
 _decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode

@@ -17,7 +17,6 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.execution.evaluation import GatherResult, as_changes, encoded_steps
 from nodes.postgres.execution.restoring import is_computed, with_plain_keys
 from nodes.postgres.loader import FetchedRow
@@ -30,10 +29,12 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
 from nodes.sql.plan import GatherStatement, IndexedTable
-from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, SequenceState, TableDef, literal
+from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, SequenceState, TableDef
 from nodes.sql.undo import Change, CountQuery, as_complete, changes_of, content_of, parameter_of
 from nodes.sql.values import types
+from nodes.sql.values.engine_literals import literal
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.undo import ChangedRows, Findings, KeyDelta, KeyKind, RowChange, ValueCount
 
 Key = tuple[Any, ...]

@@ -35,7 +35,7 @@ from nodes.postgres.catalog.rewriting import (
     with_calls,
     with_type_names,
 )
-from nodes.postgres.client.connection import FIRST_USER_ID, Result, quote_literal
+from nodes.postgres.client.connection import FIRST_USER_ID, Result
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
@@ -75,6 +75,7 @@ from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
 from txstore.protocol.versions import RESTORE_ROWS

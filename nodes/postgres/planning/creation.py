@@ -18,17 +18,17 @@ from msgspec.structs import replace
 
 from nodes.grammar import syntax_of
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.session.context import enter_sql
 from nodes.sql.database_prefixes import TAKE_NAMES
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import Fill
-from nodes.sql.schema import OnCommit, TableDef, quote
+from nodes.sql.schema import OnCommit, TableDef
 from nodes.sql.text import StatementText, TextKind, identifiers_in
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import CommandKind, outer_tokens
 from txstore.protocol.lexer import Token, name, tokenize
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import DEFAULT_TIMES, StatementContext
 
 Edits = list[tuple[Token, str]]  # tokens, each with its replacement

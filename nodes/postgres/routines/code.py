@@ -35,7 +35,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog.bodies import is_recorded
 from nodes.postgres.catalog.database import MAX_DEAD_ROWS, EmbeddedDatabase
 from nodes.postgres.catalog.privileges import as_json
-from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function, quote_literal
+from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
 from nodes.postgres.execution.external import EvaluateExternal, ExternalEvaluation
@@ -66,6 +66,7 @@ from nodes.sql.tree import CmdType, Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.quoting import quote_literal
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 MAX_CACHED_CHARACTERS = 100_000  # a longer plan is parsed anew each time; see `_parsed`

@@ -12,8 +12,9 @@ from collections.abc import Iterable
 
 import msgspec
 
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.routines import head_of
-from nodes.sql.schema import Lock, LockMode, TableDef
+from nodes.sql.schema import TableDef
 
 ACCESS_SHARE = "access share"
 # Each of PostgreSQL's modes maps to the weakest lock mode of the shards that excludes at least as much. S is shared, X

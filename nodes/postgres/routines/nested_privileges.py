@@ -11,11 +11,11 @@ from __future__ import annotations
 import msgspec
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.routines.recorder import Recorder
 from nodes.sql import tree
 from nodes.sql.schema import EntryKind
 from nodes.sql.tree import CmdType, Node, RTEKind
+from txstore.protocol.quoting import quote_literal
 
 
 class NestedPrivileges:

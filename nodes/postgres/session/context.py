@@ -10,10 +10,10 @@ whose new defaults and CHECKs need the client's settings while the rows are load
 from __future__ import annotations
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import quote_literal
 from nodes.postgres.loader import OWN_ROLE_SQL, STORED_TIMES, time_settings_sql
-from nodes.sql.schema import literal, quote
+from nodes.sql.values.engine_literals import literal
 from txstore.protocol import lexer
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import CONTEXT_SETTINGS, DEFAULT_TIMES, SEARCH_CONFIGURATION, TimeSettings
 
 _SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from nodes.pgwire import tuning
-from nodes.postgres.client.connection import PostgresConnection, quote_literal
+from nodes.postgres.client.connection import PostgresConnection
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import StoppedStatement
 from nodes.sql.plan import GatherPlan, GatherStatement
@@ -26,6 +26,7 @@ from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
 from txstore.protocol.effects import Effect, EffectKind
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.statistics_views import FIGURE_PARTS, RowSet
 
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks

@@ -15,12 +15,13 @@ from functools import cache
 
 import apsw
 
+from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import BoundPlan, BoundSelect, GatherPlan, GatherStatement, ShardSql
-from nodes.sql.schema import ShardRows, TableDef
+from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.sql.values import functions, inet, intervals, jsonb, types
 from txstore.errors import StoreError

@@ -26,13 +26,15 @@ from nodes.sql import sizes
 from nodes.sql.binding import KeyLocator, column_list, snapshot_of
 from nodes.sql.bound import evaluation
 from nodes.sql.bound.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, RowFilter, Tuples
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.steps import ComputeValues, comparable_values, fixed_values, top_rows
+from nodes.sql.locks import RowLocks, WaitPolicy
 from nodes.sql.plan import BoundSelect, EqualityFilter, GatherPlan, GatherStatement, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
-from nodes.sql.schema import Fragment, RowLocks, TableDef, WaitPolicy
+from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.requests import Value
 

@@ -21,13 +21,15 @@ from nodes.sql.binding import MAX_KEY_BYTES, KeyRouter
 from nodes.sql.bound import evaluation
 from nodes.sql.bound.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.bound.searches import SelectRun
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta, TableWriter
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, by_keys, together
 from nodes.sql.gather.rows import Row
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import BoundChange, BoundInsert, BoundUpdate, GatherPlan, GatherStatement, ShardSql
-from nodes.sql.schema import Fragment, Lock, LockMode, TableDef
+from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.protocol.requests import Value
 

@@ -25,6 +25,7 @@ from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
 from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit, SequenceState
 from nodes.sql.values import types
+from nodes.sql.values.engine_literals import literal
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import is_refresh, is_truncate
@@ -493,7 +494,7 @@ def _changes_results(
         return bool(names & lost or (lost and _READS_FIELD_NAMES & routines.names_in(routine.script)))
     if old.labels != new.labels and _READS_LABELS & routines.names_in(routine.script):
         return True
-    return any(schema.literal(label) in routine.script for _, label in old.labels.items() - new.labels.items())
+    return any(literal(label) in routine.script for _, label in old.labels.items() - new.labels.items())
 
 
 def _renames_label(old: PgObject, new: PgObject) -> bool:

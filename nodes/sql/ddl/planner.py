@@ -29,7 +29,9 @@ from nodes.sql.databases import database_def, find_database
 from nodes.sql.ddl.diff import NEVER_COMPUTED_WITH, DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
+from nodes.sql.fragments import Fragment, Revocation
 from nodes.sql.gather.planner import without_ddl
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import IndexedTable
 from nodes.sql.privileges import PUBLIC_DROPPED, PUBLIC_SCHEMA, ROLES_ENTRY, Roles, public_schema, takes_away
 from nodes.sql.schema import (
@@ -41,10 +43,6 @@ from nodes.sql.schema import (
     CatalogLayer,
     Change,
     EntryKind,
-    Fragment,
-    Lock,
-    LockMode,
-    Revocation,
     SequenceState,
     TableDef,
     TableOrigin,

@@ -9,7 +9,8 @@ import re
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import SYSTEM_TABLE, EntryKind, TableDef, quote
+from nodes.sql.schema import SYSTEM_TABLE, EntryKind, TableDef
+from txstore.protocol.quoting import quote
 
 _STRING = "(?:'[^']*')+"
 # The first two alternatives skip quoted names and strings.

@@ -6,8 +6,10 @@ and every statement would have to be analysed again.
 
 from __future__ import annotations
 
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import Fragment, Lock, LockMode, TableDef
+from nodes.sql.schema import TableDef
 from nodes.sql.sizes import bytes_sql
 
 # These limits hold for all shards together. An index counts like a copy of its table.

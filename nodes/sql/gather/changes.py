@@ -17,12 +17,14 @@ from enum import Enum, auto
 from typing import Any
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather import duplicates, indexes, reads
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
 from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, Fragment, Lock, LockMode, TableDef
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import length_of
 

@@ -19,8 +19,9 @@ from nodes.sql.gather import duplicates, indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder
+from nodes.sql.locks import LockMode
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, LockMode, TableDef
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value

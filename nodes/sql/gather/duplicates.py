@@ -17,9 +17,10 @@ from collections.abc import Sequence
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row
-from nodes.sql.schema import IndexDef, IndexKey, TableDef, quote
+from nodes.sql.schema import IndexDef, IndexKey, TableDef
 from nodes.sql.values.text_format import format_rows
 from txstore.errors import truncate_message
+from txstore.protocol.quoting import quote
 from txstore.protocol.requests import Value
 
 # An index stores an enum or the like as its text. PostgreSQL prints a user's own cast with more parentheses.

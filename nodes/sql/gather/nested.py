@@ -28,10 +28,11 @@ from nodes.sql.gather.planner import GatherPlanner, rounds_of, unique_keys, with
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.steps import ComputeValues
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
-from nodes.sql.schema import BIGINT, TEXT, UUID, EntryKind, TableDef, WaitPolicy
+from nodes.sql.schema import BIGINT, TEXT, UUID, EntryKind, TableDef
 from nodes.sql.tree import CmdType, Node, OnConflictAction, ParamKind
 from nodes.sql.values import types
 from txstore.errors import NotSupported

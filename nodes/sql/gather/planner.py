@@ -19,10 +19,11 @@ from nodes.sql import tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
-from nodes.sql.schema import CATALOG_TABLE, ConstraintTiming, EntryKind, TableDef, WaitPolicy
+from nodes.sql.schema import CATALOG_TABLE, ConstraintTiming, EntryKind, TableDef
 from nodes.sql.tree import CmdType, CoercionForm, LockClauseStrength, Node, OnConflictAction
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported

@@ -19,10 +19,12 @@ from math import prod
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapshot_of
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather import indexes, rows
+from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
-from nodes.sql.schema import CATALOG_TABLE, NUMERIC, Fragment, Lock, LockMode, RowLocks, TableDef, WaitPolicy
+from nodes.sql.schema import CATALOG_TABLE, NUMERIC, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES

@@ -29,10 +29,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from nodes.sql import tree
+from nodes.sql.locks import LockMode, WaitPolicy
 from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
-from nodes.sql.schema import TEXT, LockMode, TableDef, WaitPolicy
+from nodes.sql.schema import TEXT, TableDef
 from nodes.sql.tree import CmdType, JoinType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported

@@ -20,10 +20,11 @@ from nodes.sql import tree
 from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.plan import ShardSql
 from nodes.sql.pushdown import operators
-from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, UUID, TableDef, literal
+from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, UUID, TableDef
 from nodes.sql.tree import BoolTestType, CoercionForm, Node, NullTestType, ParamKind
 from nodes.sql.values import collations, datetimes, numerics, types
 from nodes.sql.values.collations import Collation
+from nodes.sql.values.engine_literals import literal
 from nodes.sql.values.functions import evaluate
 from txstore.errors import StoreError
 from txstore.protocol.requests import TimeSettings, Value

@@ -23,10 +23,10 @@ from nodes.sql.schema import (
     TIMESTAMP,
     TIMESTAMPTZ,
     UUID,
-    literal,
 )
 from nodes.sql.values.collations import Casing
 from nodes.sql.values.datetimes import DAY, INFINITE
+from nodes.sql.values.engine_literals import literal
 from nodes.sql.values.types import BITS, DATETIMES, INTEGERS, family
 from txstore.protocol.requests import TimeSettings
 

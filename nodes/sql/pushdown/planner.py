@@ -20,6 +20,7 @@ from math import prod
 from nodes.sql import schema
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
+from nodes.sql.locks import LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import CLOCKS, MATCHES, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import (
@@ -34,7 +35,7 @@ from nodes.sql.pushdown.expressions import (
     last_parameter,
     shard_sql,
 )
-from nodes.sql.schema import EntryKind, LockMode, WaitPolicy
+from nodes.sql.schema import EntryKind
 from nodes.sql.tree import CmdType, LimitOption, LockClauseStrength, LockWaitPolicy, Node, RTEKind
 from nodes.sql.values import types
 from nodes.sql.values.types import NATIVE
@@ -324,7 +325,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skip_locked or (is_exclusive and key_route.depth < len(table.primary_key))):
         keys = [table.columns[position].sql for position in table.primary_key]
-        locking = schema.RowLocks(locking.mode, locking.wait, len(keys))
+        locking = RowLocks(locking.mode, locking.wait, len(keys))
     whole = _table_query(table, select.select_list(*keys), tail, condition)
     plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
     # A group can span shards unless its keys include the shard key.
@@ -388,7 +389,7 @@ def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | 
     return (limit, offset) if any(clauses) else None
 
 
-def _locking(query: Node) -> schema.RowLocks | None:
+def _locking(query: Node) -> RowLocks | None:
     """Returns the row locks for FOR UPDATE and the like, or None if the query has no such clause."""
     for mark in query["rowMarks"] or ():
         strength = mark["strength"]  # FOR KEY SHARE returns other columns too, so it needs S
@@ -396,9 +397,7 @@ def _locking(query: Node) -> schema.RowLocks | None:
             mode = LockMode.S
         else:
             mode = LockMode.NX if strength == LockClauseStrength.LCS_FORNOKEYUPDATE else LockMode.X
-        return schema.RowLocks(
-            mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == LockClauseStrength.LCS_FORKEYSHARE
-        )
+        return RowLocks(mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == LockClauseStrength.LCS_FORKEYSHARE)
     return None
 
 

@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import literal
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values import cases
+from nodes.sql.values.engine_literals import literal
 
 DEFAULT = "100"  # the id of the database's collation (DEFAULT_COLLATION_OID)
 NONE = "0"  # stands for no collation or an indeterminate one (InvalidOid)

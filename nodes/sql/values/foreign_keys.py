@@ -14,8 +14,9 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any
 
-from nodes.sql.schema import BIGINT, DATE, DOUBLE, NUMERIC, TEXT, TIMESTAMP, literal
+from nodes.sql.schema import BIGINT, DATE, DOUBLE, NUMERIC, TEXT, TIMESTAMP
 from nodes.sql.values import arrays, collations, datetimes, numerics, types
+from nodes.sql.values.engine_literals import literal
 from txstore.protocol.requests import Value
 
 CHARACTER = "CHARACTER"

@@ -13,7 +13,8 @@ from typing import Any
 
 from nodes.core.engine import CHILD_BASE_SLOT
 from nodes.sql import keys
-from nodes.sql.schema import Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.engine import SqliteEngine
 

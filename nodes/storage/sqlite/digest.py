@@ -13,10 +13,10 @@ from collections.abc import Sequence
 import msgspec
 
 from nodes.core.engine import Digest, TableRange
-from nodes.sql.schema import quote
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import SnapshotTooOld
+from txstore.protocol.quoting import quote
 
 # These limit what one digest covers. That much was measured at 5 ms of a worker's CPU time.
 PART_ROWS = 2_000

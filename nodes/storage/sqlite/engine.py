@@ -30,18 +30,9 @@ import apsw
 import msgspec
 
 from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
-from nodes.sql.schema import (
-    UNCOMMITTED,
-    Change,
-    EntryKind,
-    FeedScan,
-    Fragment,
-    Image,
-    ShardRows,
-    TableDef,
-    TableLifetime,
-    has_only_ready_rows,
-)
+from nodes.sql.fragments import FeedScan, Fragment, ShardRows, has_only_ready_rows
+from nodes.sql.images import Image
+from nodes.sql.schema import UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import reinserts, spills
 from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection

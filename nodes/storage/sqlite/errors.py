@@ -14,8 +14,9 @@ from typing import Any
 import apsw
 
 from nodes.core.engine import StoreBlocked
+from nodes.sql.fragments import Fragment
 from nodes.sql.gather import duplicates, indexes
-from nodes.sql.schema import BIGINT, INT, EntryKind, Fragment, TableDef
+from nodes.sql.schema import BIGINT, INT, EntryKind, TableDef
 from nodes.sql.values.types import display_name
 from nodes.storage.sqlite.layout import CheckKind, Layout
 from txstore.errors import (

@@ -17,7 +17,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from nodes.sql.feed import PAGE_BYTES
-from nodes.sql.schema import FeedPart, FeedScan
+from nodes.sql.fragments import FeedPart, FeedScan
 from nodes.sql.time_budget import MAX_COPIED_ON_LOOP, BudgetExceeded
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import COMMITTED

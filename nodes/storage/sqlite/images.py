@@ -26,7 +26,7 @@ from typing import Any
 
 import apsw
 
-from nodes.sql.schema import WIDE_BYTES, Image
+from nodes.sql.images import WIDE_BYTES, Image
 from nodes.sql.time_budget import length_of
 from nodes.storage.sqlite import reinserts
 from nodes.storage.sqlite.connection import SqliteConnection

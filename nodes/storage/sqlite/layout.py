@@ -25,10 +25,12 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef, literal, quote
+from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef
 from nodes.sql.sizes import bytes_sql
+from nodes.sql.values.engine_literals import literal
 from nodes.sql.values.functions import TRUSTED
 from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
+from txstore.protocol.quoting import quote
 
 # The condition of the partial index on `_ts`. A query must repeat it to use the index. The rows that an evaluation
 # inserts have `_ts` 0, so they stay out of the index.

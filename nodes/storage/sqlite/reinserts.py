@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.sql.schema import UNCOMMITTED, EntryKind, Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import UNCOMMITTED, EntryKind, TableDef
 from nodes.sql.versions import identity
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout

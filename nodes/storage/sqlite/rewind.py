@@ -19,7 +19,8 @@ import msgspec
 
 from nodes.core.txn.entries import DecideTxn, OutcomeRecord, decode_decision, decode_outcome_head, encode
 from nodes.core.txn.messages import decode_key_record
-from nodes.sql.schema import Change, EntryKind, Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import Change, EntryKind, TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.engine import SqliteEngine

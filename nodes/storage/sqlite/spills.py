@@ -25,7 +25,8 @@ import apsw
 import msgspec
 
 from nodes.core.engine import SpillInfo
-from nodes.sql.schema import UNCOMMITTED, Change, Image, entry_id
+from nodes.sql.images import Image
+from nodes.sql.schema import UNCOMMITTED, Change, entry_id
 from nodes.storage.sqlite import reinserts
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout

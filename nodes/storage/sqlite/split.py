@@ -16,13 +16,14 @@ import apsw
 import msgspec
 from msgspec.structs import replace
 
-from nodes.sql.schema import TableDef, quote
+from nodes.sql.schema import TableDef
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.child import key_filter
 from nodes.storage.sqlite.connection import PAGE_BYTES, allow_shrinking, require_checksums, set_page_format
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from nodes.storage.sqlite.layout import Layout, layout_of
+from txstore.protocol.quoting import quote
 
 _LEFT_EMPTY = ("engine_prepared", "engine_outcome", "engine_home_outcome")
 _SCHEMA = "SELECT type, name, sql FROM parent.sqlite_schema WHERE sql NOT NULL AND name <> 'group_members'"

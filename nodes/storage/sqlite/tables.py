@@ -33,7 +33,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind, Fragment, Image, TableDef, TableLifetime
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.storage.sqlite.connection import SqliteConnection, open_file
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.spills import read_timestamp

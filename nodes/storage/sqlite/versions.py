@@ -13,7 +13,8 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, EntryKind, FeedPart, FeedScan, TableDef
+from nodes.sql.fragments import FeedPart, FeedScan
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, EntryKind, TableDef
 from nodes.sql.versions import RowConverter, definition_version
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.feed import ChangeScanner, size_of

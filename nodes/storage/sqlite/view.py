@@ -29,8 +29,10 @@ import msgspec
 
 from nodes.core.engine import Digest, Evaluation, TableRange
 from nodes.sql import sizes
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.images import Image
 from nodes.sql.pushdown.expressions import last_parameter
-from nodes.sql.schema import Change, Fragment, Image, ShardRows, TableDef
+from nodes.sql.schema import Change, TableDef
 from nodes.sql.values import functions
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at

@@ -30,7 +30,7 @@ from nodes.gateway.dispatch.follower_reads import (
     StalenessBound,
 )
 from nodes.gateway.dispatch.reads import ReadRouter
-from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
 from txstore.errors import BadRequest
 
 TICK_MS = 50

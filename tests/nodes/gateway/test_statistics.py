@@ -15,8 +15,10 @@ from nodes.gateway.statistics.collector import (
 from nodes.gateway.statistics.totals import MAX_STATEMENTS, CumulativeCounters
 from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
-from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, TableDef
+from nodes.sql.schema import BIGINT, ColumnDef, TableDef
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import Statement
 from txstore.protocol.roles import FIRST_USER

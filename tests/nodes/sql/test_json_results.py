@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 
+from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
-from nodes.sql.schema import Fragment, ShardRows
 from nodes.workers.tasks import MergeRows
 from txstore.protocol.json_values import LARGE_BYTES, large_as_text, result_to_json
 from txstore.protocol.requests import Column, Result

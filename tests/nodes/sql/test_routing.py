@@ -8,8 +8,8 @@ import pytest
 
 from nodes.sql import keys
 from nodes.sql.binding import MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, Binder
+from nodes.sql.locks import RowLocks, WaitPolicy
 from nodes.sql.prepare import PlanCache
-from nodes.sql.schema import RowLocks, WaitPolicy
 from nodes.sql.shard_map import ShardMap
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ExpectationFailed

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.sql.schema import ShardRows
+from nodes.sql.fragments import ShardRows
 from nodes.sql.values import datetimes, doubles, numerics, types
 from nodes.sql.values.doubles import ExactSum
 from nodes.storage.merge import merge

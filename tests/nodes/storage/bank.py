@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.engine import Watermarks
-from nodes.sql.schema import Change, CheckDef, ColumnDef, Fragment, Image, ShardRows, TableDef
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.images import Image
+from nodes.sql.schema import Change, CheckDef, ColumnDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.support.schema_changes import putting
 

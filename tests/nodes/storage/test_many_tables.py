@@ -10,7 +10,9 @@ import msgspec
 import pytest
 
 from nodes.core.engine import Watermarks
-from nodes.sql.schema import ColumnDef, Fragment, Image, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import ColumnDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.tables import DROP_BATCH_TABLES
 from nodes.storage.sqlite.view import StoreView

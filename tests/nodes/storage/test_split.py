@@ -11,7 +11,8 @@ import pytest
 
 from nodes.core.engine import CHILD_BASE_SLOT
 from nodes.sql import keys
-from nodes.sql.schema import BIGINT, SHARD_SLOTS, TEXT, Change, ColumnDef, Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import BIGINT, SHARD_SLOTS, TEXT, Change, ColumnDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.split import CopySlots

@@ -10,7 +10,9 @@ import msgspec
 import pytest
 
 import nodes.storage.sqlite.engine
-from nodes.sql.schema import CheckDef, Fragment, Image
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import CheckDef
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import connection
 from nodes.storage.sqlite.engine import SqliteEngine

@@ -9,7 +9,9 @@ from typing import Any
 import apsw
 import pytest
 
-from nodes.sql.schema import CheckDef, ColumnDef, Fragment, Image, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import CheckDef, ColumnDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import (
     apply,

@@ -11,7 +11,9 @@ from pathlib import Path
 import apsw
 import pytest
 
-from nodes.sql.schema import UNCOMMITTED, ColumnDef, Fragment, Image, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import UNCOMMITTED, ColumnDef, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import (
     ACCOUNTS,

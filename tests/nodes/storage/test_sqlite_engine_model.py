@@ -8,7 +8,8 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nodes.sql.schema import Fragment, Image
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import apply, history, reads, rows_at, rows_now, with_accounts, writes
 

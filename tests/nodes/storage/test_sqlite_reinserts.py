@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from nodes.core.engine import Watermarks
-from nodes.sql.schema import Image
+from nodes.sql.images import Image
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import commits, reads, with_accounts, writes
 from txstore.protocol.versions import VersionScan, VersionsPage

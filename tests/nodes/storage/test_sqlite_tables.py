@@ -12,7 +12,9 @@ import msgspec
 import pytest
 
 from nodes.core.engine import StoreBlocked, Watermarks
-from nodes.sql.schema import Change, CheckDef, ColumnDef, Fragment, Image, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import Change, CheckDef, ColumnDef, TableDef
 from nodes.storage.sqlite.connection import SqliteConnection, too_many_bytes
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView

@@ -10,7 +10,9 @@ import pytest
 
 from nodes.core.engine import Evaluation
 from nodes.sql.ddl.planner import catalog_fragments
-from nodes.sql.schema import SYSTEM_TABLE, FeedPart, FeedScan, Fragment, Image
+from nodes.sql.fragments import FeedPart, FeedScan, Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import SYSTEM_TABLE
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import ROWS_AT, apply, reads, rows_at, with_accounts, without_estimates, writes

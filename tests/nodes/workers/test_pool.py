@@ -18,7 +18,7 @@ import pytest
 
 from nodes import fairness
 from nodes.core.work import ReadRows
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from nodes.workers import pool, priority
 from nodes.workers.pool import WorkerPool
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS, SESSION_NICENESS, ProcessHandle

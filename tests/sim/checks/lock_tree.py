@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping
 
 from nodes.core.locks import JOIN, Mode, Resource
 from nodes.sql import keys
-from nodes.sql.schema import Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import TableDef
 
 HeldLocks = Mapping[Resource, int]
 

@@ -33,7 +33,8 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, Image, TableDef
+from nodes.sql.images import Image
+from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, TableDef
 from tests.sim.checks.lock_tree import lock_paths, may_write
 from tests.sim.coverage import count
 from tests.sim.env.timeline import MS, Timeline

@@ -22,7 +22,7 @@ from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.reads import LeaderRead, Rows
 from nodes.replicas.driver import Driver
 from nodes.replicas.group import Group
-from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.workers.tasks import decode_rows
 from tests.sim.checks.reference_model import SPLITS, ReferenceModel, require

@@ -15,6 +15,7 @@ from msgspec import json
 
 from txstore.client.bulk.records import parse_error
 from txstore.errors import NotFound, TooLarge
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import Statement, Value
 
 
@@ -203,9 +204,9 @@ def advance_sequence_sql(column: ColumnLayout) -> str:
     by commas. It never moves the sequence back, or past its end.
     """
     aggregate, comparison, clamp = ("max", ">=", "least") if column.is_ascending else ("min", "<=", "greatest")
-    name = (column.sequence or "").replace("'", "''")
+    name = quote_literal(column.sequence or "")
     loaded = f"(SELECT {aggregate}(value::bigint) AS last FROM string_to_table($1::text, ',') AS value) AS own"
-    setting = f"setval('{name}', {clamp}(last, '{column.end}'::bigint))"
+    setting = f"setval({name}, {clamp}(last, '{column.end}'::bigint))"
     return f"SELECT {setting} FROM {loaded}, {column.sequence} AS sequence WHERE last {comparison} last_value"
 
 

@@ -10,6 +10,7 @@ from txstore.client import Cluster, Transaction
 from txstore.client.transaction import NOT_OPEN
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge, TxnOutcome
 from txstore.protocol.namespaces import DATABASE_PREFIX
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     MAX_TIMEOUT_MS,
@@ -97,9 +98,9 @@ class Destination(NamedTuple):
         calls = []
         for obj in objects:
             if obj.kind == schema.SEQUENCE:
-                name = obj.sql_name.replace("'", "''")
+                name = quote_literal(obj.sql_name)
                 last_value, is_called = snapshot.sequence(obj.id)
-                calls.append(f"SELECT pg_catalog.setval('{name}', {last_value}, {is_called})")
+                calls.append(f"SELECT pg_catalog.setval({name}, {last_value}, {is_called})")
         self.run([call] for call in calls)
 
     def publish[T](self, work: Callable[[Destination], T]) -> T:

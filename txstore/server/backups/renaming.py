@@ -17,6 +17,7 @@ from psycopg.sql import Identifier
 
 from txstore.protocol import lexer
 from txstore.protocol.lexer import Token
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
@@ -227,8 +228,8 @@ def _replace(sql: str, tokens: list[Token], names: dict[str, str]) -> str:
     # The replacements go from right to left, so the positions of the remaining tokens stay valid.
     for text, start, end in sorted(set(tokens), key=lambda token: -token.start):
         if text.startswith("'"):  # a name within a string, as in 'public.orders_id_seq'::regclass
-            inner = _rename_last(text[1:-1].replace("''", "'"), names).replace("'", "''")
-            sql = f"{sql[:start]}'{inner}'{sql[end:]}"
+            inner = _rename_last(text[1:-1].replace("''", "'"), names)
+            sql = f"{sql[:start]}{quote_literal(inner)}{sql[end:]}"
         # A token's text is folded to lower case, and PostgreSQL prints keywords in upper case. So the first test keeps
         # a keyword from being taken for a name.
         elif text == sql[start:end] and lexer.name(text) in names:

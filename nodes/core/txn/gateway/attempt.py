@@ -43,7 +43,7 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
-from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 

@@ -38,7 +38,7 @@ from nodes.core.txn.messages import (
     WaitEdge,
     is_concurrent_update,
 )
-from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.fragments import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 

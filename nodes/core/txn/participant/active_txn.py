@@ -14,7 +14,9 @@ from nodes.core.locks import Mode, Resource
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.core.txn.messages import Execute, Refused, StepResponse
 from nodes.core.txn.participant.write_set import WriteSet
-from nodes.sql.schema import Change, Image, ShardRows
+from nodes.sql.fragments import ShardRows
+from nodes.sql.images import Image
+from nodes.sql.schema import Change
 
 
 class ActiveState(IntEnum):

@@ -30,7 +30,9 @@ from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import Write
 from nodes.core.work import Evaluate
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, Image, has_only_ready_rows
+from nodes.sql.fragments import Fragment, has_only_ready_rows
+from nodes.sql.images import Image
+from nodes.sql.schema import CATALOG_TABLE, EntryKind
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import ids

@@ -52,7 +52,7 @@ from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.steps import StepRunner
 from nodes.core.txn.priorities import has_timestamp
-from nodes.sql.schema import ALL_APPLICATIONS
+from nodes.sql.fragments import ALL_APPLICATIONS
 from txstore.errors import ErrorInfo
 from txstore.protocol import applications, ids
 

@@ -18,18 +18,10 @@ from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import (
-    CATALOG_TABLE,
-    UNCOMMITTED,
-    Change,
-    Fragment,
-    Image,
-    IndexDef,
-    Lock,
-    LockMode,
-    TableDef,
-    WaitPolicy,
-)
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.locks import Lock, LockMode, WaitPolicy
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, IndexDef, TableDef
 from nodes.sql.time_budget import BudgetExceeded
 
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard

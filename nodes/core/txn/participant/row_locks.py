@@ -32,7 +32,9 @@ from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import Fragment, RowLocks, ShardRows, WaitPolicy, entry_id
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.locks import RowLocks, WaitPolicy
+from nodes.sql.schema import entry_id
 from txstore.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
 from txstore.protocol import ids
 

@@ -23,7 +23,9 @@ from nodes.core.txn.messages import Execute, Finish, SequenceRequest, SequenceRe
 from nodes.core.txn.participant.active_txn import ActiveState
 from nodes.core.txn.participant.execution import Participant
 from nodes.sql import sequences
-from nodes.sql.schema import Fragment, LockMode, SequenceState, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import LockMode
+from nodes.sql.schema import SequenceState, TableDef
 from nodes.sql.sequences import SequenceUpdate
 
 RESERVED_VALUES = 32  # as in PostgreSQL; more are reserved in the background when half of them are left

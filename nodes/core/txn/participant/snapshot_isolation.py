@@ -21,7 +21,9 @@ from nodes.core.txn.messages import concurrent_update
 from nodes.core.txn.participant.active_txn import ActiveTxn
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, EntryKind, Fragment, LockMode
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import LockMode
+from nodes.sql.schema import CATALOG_TABLE, EntryKind
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 
 

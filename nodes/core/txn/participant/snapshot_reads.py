@@ -42,7 +42,8 @@ from nodes.core.txn.participant.active_txn import ActiveState, LockList
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.work import ReadRows
-from nodes.sql.schema import CATALOG_TABLE, Fragment
+from nodes.sql.fragments import Fragment
+from nodes.sql.schema import CATALOG_TABLE
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import Conflict, SnapshotTooOld, StoreError
 

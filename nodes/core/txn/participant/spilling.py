@@ -32,7 +32,8 @@ from nodes.core.txn.entries import Spill, UndoSpill, encode
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import TableWrites, Write
-from nodes.sql.schema import Change, Image
+from nodes.sql.images import Image
+from nodes.sql.schema import Change
 from txstore.errors import ErrorInfo
 
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them

@@ -46,17 +46,10 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.id_filter import IdFilter
 from nodes.core.txn.participant.watches import Watches
 from nodes.sql import keys
-from nodes.sql.schema import (
-    CATALOG_TABLE,
-    INTENTION_MODES,
-    TEXT,
-    UNCOMMITTED,
-    WIDE_BYTES,
-    Change,
-    Fragment,
-    Image,
-    definition_id,
-)
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import WIDE_BYTES, Image
+from nodes.sql.locks import INTENTION_MODES
+from nodes.sql.schema import CATALOG_TABLE, TEXT, UNCOMMITTED, Change, definition_id
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 from txstore.protocol import ids
 

@@ -59,7 +59,7 @@ from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.waits import WaitReporter
 from nodes.core.txn.retention import RetentionClock
-from nodes.sql.schema import Image
+from nodes.sql.images import Image
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState
 

@@ -18,7 +18,9 @@ from nodes.core.engine import Engine
 from nodes.core.locks import Resource
 from nodes.core.txn.entries import encode
 from nodes.sql import keys
-from nodes.sql.schema import Change, Fragment, Image, TableDef
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.schema import Change, TableDef
 
 
 class Write:

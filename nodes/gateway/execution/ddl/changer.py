@@ -31,8 +31,9 @@ from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.ddl import truncation
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.locks import Lock
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
-from nodes.sql.schema import Lock, TableDef
+from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX

@@ -23,7 +23,9 @@ from nodes.gateway.execution.sequences import TxnSequences
 from nodes.gateway.execution.services import Services
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.sql.ddl.planner import PlannedChange, catalog_fragments
-from nodes.sql.schema import CATALOG_TABLE, Change, EntryKind, Fragment, Lock, LockMode
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock, LockMode
+from nodes.sql.schema import CATALOG_TABLE, Change, EntryKind
 from nodes.sql.sequences import shard_of
 from txstore.errors import StoreError
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from nodes.core.txn.gateway.attempt import Attempt, AttemptState
 from nodes.core.txn.messages import Refused, Voted
-from nodes.sql.schema import ShardRows
+from nodes.sql.fragments import ShardRows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, new_id, update
 
 TXN = new_id(2)

@@ -13,7 +13,8 @@ from nodes.core.txn.messages import Execute, Finish
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.core.work import Work, WorkCallback
 from nodes.sql import keys
-from nodes.sql.schema import Fragment, Lock
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.storage.bank import ROWS_AT, stopped_clock, with_accounts

@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from nodes.core.locks import JOIN, MODES, Resource
 from nodes.core.txn.participant.lock_planning import image_locks, locks_to_acquire
-from nodes.sql.schema import Fragment, Image
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
 from tests.nodes.core.txn.sql_shard import SqlShard
 from tests.nodes.storage.bank import apply, without_estimates
 from tests.sim.workloads.random_sql import SqlGenerator, Table, draw_table

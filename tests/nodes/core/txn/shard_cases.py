@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from nodes.core.txn.messages import Outcome, Voted
-from nodes.sql.schema import Fragment, Lock, RowLocks, WaitPolicy
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock, RowLocks, WaitPolicy
 from tests.nodes.core.txn.fakes import ShardReplica, execute, new_id, row, update
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from tests.nodes.core.txn.fakes import ShardReplica, new_id, step_of
 from tests.nodes.storage.bank import history, rows_now
 

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from nodes.core.txn.messages import Execute, Finish
 from nodes.sql import keys
 from nodes.sql.binding import Binder
+from nodes.sql.fragments import Fragment
 from nodes.sql.plan import Plan, PlanKind
-from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, Fragment
+from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.nodes.core.txn.fakes import ShardReplica, execute

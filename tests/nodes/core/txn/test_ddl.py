@@ -6,7 +6,9 @@ import msgspec
 
 from nodes.core.locks import Mode
 from nodes.core.txn.messages import Outcome, RefusalCause, Refused, Voted
-from nodes.sql.schema import ColumnDef, Fragment, Lock
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock
+from nodes.sql.schema import ColumnDef
 from tests.nodes.core.txn.fakes import ShardReplica, execute, update
 from tests.nodes.core.txn.shard_cases import COMMITTED, OLD, TXN, YOUNG, prepared
 from tests.nodes.storage.bank import ACCOUNTS

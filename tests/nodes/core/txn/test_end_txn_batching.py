@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from nodes.core.txn.messages import Acknowledge, CatalogVersionRequest, ClosedTimestampRequest, Outcome, SnapshotRead
-from nodes.sql.schema import WaitPolicy
+from nodes.sql.locks import WaitPolicy
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, step_of, update
 from tests.nodes.core.txn.shard_cases import point
 from txstore.errors import Unavailable

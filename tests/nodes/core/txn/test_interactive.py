@@ -24,7 +24,7 @@ from nodes.core.txn.messages import (
     Voted,
 )
 from nodes.core.txn.participant.steps import GATEWAY_TIMEOUT_TICKS, MARGIN_TICKS, PING_TICKS
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,
     INCARNATION,

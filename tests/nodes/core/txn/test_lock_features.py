@@ -19,8 +19,10 @@ from nodes.core.txn.messages import SnapshotRead, SnapshotRows
 from nodes.core.txn.participant.execution import PREEMPT_TICKS, WOUND_AGAIN_TICKS
 from nodes.sql import keys
 from nodes.sql.binding import Binder
+from nodes.sql.fragments import Revocation
+from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import InsertPlan, PlanKind, SearchPlan
-from nodes.sql.schema import Revocation, TableDef, WaitPolicy, definition_id
+from nodes.sql.schema import TableDef, definition_id
 from nodes.sql.shard_map import ShardMap
 from tests.nodes.core.txn.fakes import CLUSTER, GATEWAY_NODE, execute, new_id, step_of
 from tests.nodes.core.txn.sql_shard import LINES, SqlShard

@@ -13,7 +13,7 @@ from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, encode
 from nodes.core.txn.gateway.attempt import RESEND_TICKS, Aborted, Attempt, Committed, FinalStep, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import Decide, Execute, Finish, Finished, Outcome, RefusalCause, Refused, StepResponse
-from nodes.sql.schema import Fragment
+from nodes.sql.fragments import Fragment
 from tests.nodes.core.txn.fakes import (
     GATEWAY_NODE,
     INCARNATION,

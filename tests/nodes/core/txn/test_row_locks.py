@@ -9,7 +9,8 @@ import pytest
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.messages import Execute, Finish, Finished, Outcome, Refused, StepResponse, Voted, Wound
 from nodes.core.txn.participant.row_locks import PREPARED_WAIT_TICKS, SPARE_ROWS
-from nodes.sql.schema import Fragment, Lock, RowLocks, WaitPolicy
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock, RowLocks, WaitPolicy
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, one_shard, row, update
 from tests.nodes.core.txn.shard_cases import point
 from txstore.protocol import ids

@@ -18,7 +18,7 @@ from nodes.core.txn.messages import (
     Refused,
     StepResponse,
 )
-from nodes.sql.schema import ShardRows
+from nodes.sql.fragments import ShardRows
 from tests.nodes.core.txn.fakes import FakeSender, new_id, update
 from txstore.errors import ErrorInfo
 

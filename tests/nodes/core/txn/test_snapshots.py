@@ -16,7 +16,9 @@ from nodes.core.txn.messages import (
     SnapshotRows,
 )
 from nodes.core.txn.participant import snapshot_reads
-from nodes.sql.schema import ColumnDef, Fragment, Lock
+from nodes.sql.fragments import Fragment
+from nodes.sql.locks import Lock
+from nodes.sql.schema import ColumnDef
 from nodes.workers.tasks import decode_rows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.nodes.storage.bank import ACCOUNTS

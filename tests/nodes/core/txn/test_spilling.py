@@ -18,7 +18,9 @@ from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, Spill,
 from nodes.core.txn.messages import Finish, Outcome, RefusalCause, Refused, StepResponse, Voted
 from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.state import WriteBuffer
-from nodes.sql.schema import Fragment, Image, Lock
+from nodes.sql.fragments import Fragment
+from nodes.sql.images import Image
+from nodes.sql.locks import Lock
 from tests.nodes.core.txn.fakes import execute, select, step_of, update
 from tests.nodes.core.txn.spilling_shard import BEFORE, OLDER, TABLE, TXN, YOUNGER, SpillingShard, assert_undone
 from tests.nodes.storage.bank import history, rows_at

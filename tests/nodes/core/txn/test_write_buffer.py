@@ -15,7 +15,7 @@ from nodes.core.txn.entries import AbortTxn, AdvanceWatermarks, CommitTxn, EndTx
 from nodes.core.txn.messages import SnapshotRead, SnapshotRefused, SnapshotRows
 from nodes.core.txn.participant import state
 from nodes.core.txn.participant.state import FLUSH_TICKS, MAX_IMAGES, ShardState
-from nodes.sql.schema import Image
+from nodes.sql.images import Image
 from nodes.workers.tasks import decode_rows
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, select
 from tests.nodes.core.txn.random_tables import RandomTable
