@@ -25,6 +25,7 @@ from txstore.atomic.coordinator import RetryState, block, is_open
 from txstore.atomic.databases import sqlstate
 from txstore.atomic.snapshot import consistent_snapshot
 from txstore.errors import StoreError, TxnOutcome
+from txstore.protocol.timing import ExponentialDelay
 from txstore.transactions import TransactionDecorator, require_plain_function
 
 P = ParamSpec("P")
@@ -175,7 +176,7 @@ def _with_retries[T](begin: Callable[[RetryState], AbstractContextManager[None]]
     """Calls the function within the block that `begin` opens, and repeats both while a retry is safe and may help."""
     retry = RetryState()
     deadline = time.monotonic() + RETRY_TIMEOUT_S
-    pause_s = PAUSE_S
+    pause = ExponentialDelay(PAUSE_S, MAX_PAUSE_S)
     while True:
         retry.is_disconnected = False
         try:
@@ -184,8 +185,8 @@ def _with_retries[T](begin: Callable[[RetryState], AbstractContextManager[None]]
         except (Error, StoreError) as error:
             if retry.is_committed or not (retry.is_disconnected or _is_retryable(error)) or time.monotonic() > deadline:
                 raise
-        time.sleep(random.uniform(0, pause_s))
-        pause_s = min(2 * pause_s, MAX_PAUSE_S)
+        time.sleep(random.uniform(0, pause.seconds))
+        pause.double()
 
 
 def _is_retryable(error: Error | StoreError) -> bool:

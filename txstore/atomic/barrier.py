@@ -38,6 +38,7 @@ from txstore.atomic import commands, decisions, sessions
 from txstore.atomic.databases import IDENTITY, is_backend, name_of
 from txstore.client.blocking import acquired_locks
 from txstore.conf import library_cluster
+from txstore.protocol.timing import ExponentialDelay
 from txstore.transactions import TxnScope
 
 STORE = ""  # stands for the store among the aliases of sources
@@ -207,7 +208,7 @@ class ReadBarrier:
         names, marks = self._branches(alias)
         awaited = {item for source in sources if names for item in self._ended(source, alias, names, marks)}
         deadline = time.monotonic() + timeout_s
-        pause_s = PAUSE_S
+        pause = ExponentialDelay(PAUSE_S, MAX_PAUSE_S)
         while awaited:
             if time.monotonic() > deadline:
                 message = (
@@ -215,8 +216,8 @@ class ReadBarrier:
                     " and not settled (see `manage.py settle_prepared`); the statement was not executed"
                 )
                 raise OperationalError(message) from LockNotAvailable(message)
-            time.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+            time.sleep(pause.seconds)
+            pause.double()
             names, marks = self._branches(alias)
             awaited.intersection_update([*names, *marks])
         # A statement that is still running, such as a stream, may take further locks.
