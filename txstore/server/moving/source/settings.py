@@ -157,7 +157,7 @@ def _file_settings(conn: Connection) -> dict[str, str]:
 def _current_setting(conn: Connection, name: str) -> str | None:
     with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():  # a library may hide its settings
         ((value,),) = conn.execute("SELECT current_setting(%s, true)", [name])
-        return value
+        return None if value is None else str(value)
     return None
 
 
