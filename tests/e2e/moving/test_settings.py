@@ -12,6 +12,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from nodes.sql.values.collations import Collation
 from tests.e2e.moving.moves import Move
 from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.support import postgres
@@ -124,6 +125,7 @@ def differences(move: Move, server: SqlServer) -> Any:
     ("options", "locale"),
     [
         ("LOCALE_PROVIDER icu ICU_LOCALE 'de' ICU_RULES '&b < w'", "C.UTF-8"),
+        pytest.param("LOCALE 'C.UTF-8'", "C", marks=pytest.mark.long),
         pytest.param("LOCALE 'de_DE.UTF-8'", "de_DE.UTF-8", marks=[pytest.mark.long, needs_german]),
         pytest.param(
             "LOCALE 'de_DE.ISO-8859-1' ENCODING LATIN1", "de_DE.ISO-8859-1", marks=[pytest.mark.long, needs_german]
@@ -218,6 +220,13 @@ def test_only_the_servers_files_show_a_custom_setting_that_no_object_reads(admin
     assert behavior.effective()["app.unread"] == "kept"
     assert behavior.effective("app")["search_path"] == "obsolete"
     assert "app.tier" not in behavior.effective()
+
+
+def test_a_locale_that_sorts_by_code_points_keeps_the_ranges_of_indexes() -> None:
+    options = settings.locale_of({"datcollate": "C.utf8", "datctype": "C.utf8"})
+
+    assert Collation(options["locale_provider"], options["lc_collate"]).is_bytewise
+    assert options["lc_ctype"] == "C.utf8"
 
 
 # -- the store's side

@@ -190,7 +190,8 @@ def locale_of(row: dict[str, Any]) -> dict[str, str]:
     provider = {"c": "libc", "i": "icu", "b": "builtin"}[row.get("datlocprovider", "c")]
     options = {
         "locale_provider": provider,
-        "lc_collate": _utf8_locale(row["datcollate"]),
+        # C.UTF-8 sorts as C does, but the store's indexes serve ranges only under the latter.
+        "lc_collate": "C" if re.match(r"(C|POSIX)\b", row["datcollate"]) else _utf8_locale(row["datcollate"]),
         "lc_ctype": _utf8_locale(row["datctype"]),
         f"{provider}_locale": row.get("datlocale") or row.get("daticulocale"),
         "icu_rules": row.get("daticurules"),
@@ -202,6 +203,6 @@ def _locale(conn: Connection) -> dict[str, str]:
     ((row, sorts_bytes),) = conn.execute(f"SELECT ({DATABASE_ROW})::json, 'B' < 'a' AND 'Z' < '_'")
     locale = locale_of(row)
     # musl, which Alpine Linux has, accepts any name and always sorts by the bytes.
-    if locale["locale_provider"] == "libc" and sorts_bytes and not re.match(r"(C|POSIX)\b", locale["lc_collate"]):
+    if locale["locale_provider"] == "libc" and sorts_bytes:
         locale["lc_collate"] = "C"
     return locale
