@@ -317,6 +317,7 @@ def test_verify_names_the_falsified_rows_and_a_replacement_repairs_them(twins: T
     assert comparison.lines() == [
         "public.notes: equal, 50 rows",
         "public.tags: not compared, because the source has truncated or rewritten it meanwhile: verify again",
+        "The schema: equal",
         "1 of 2 tables could not be compared.",
     ]
 

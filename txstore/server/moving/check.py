@@ -139,7 +139,7 @@ def check(
         if not obstacles.is_supported_version(conn):
             return report
         role_plan, settings = read_plans(conn, database, mapped)
-        report.obstacles += settings.obstacles() + _money_obstacles(conn, settings)
+        report.obstacles += role_plan.obstacles() + settings.obstacles() + _money_obstacles(conn, settings)
         report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn), *role_plan.notes()]
         report.differences += settings.notes()
         object_count = _try_in_store(cluster, source, conn, role_plan.admin, settings, report, show)

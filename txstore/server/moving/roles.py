@@ -5,7 +5,7 @@ A role of the store holds for all its databases, so a move must let nobody in:
 | the source's role | in the store |
 |---|---|
 | a superuser | is not copied; the built-in role `postgres` gets its objects and privileges |
-| its name is free | is created, with its SCRAM verifier, its settings and its members |
+| its name is free | is created, with its SCRAM verifier and its members |
 | the operator maps it, or a move has created it | is that role, whose password, settings and members stay as they are |
 | another ordinary role of the same kind has its name | is an obstacle, because that role may be somebody else's |
 | its name is reserved, or is that of any other role | gets the database's name in front, as in `shop_admin` |
@@ -22,9 +22,8 @@ from itertools import count
 
 from django.contrib.auth.models import User
 
-from nodes.pgwire import settings as guc
 from txstore.client import Cluster
-from txstore.errors import NotSupported, StoreError
+from txstore.errors import NotSupported
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, NAME_BYTES, Role, is_reserved, memberships
 from txstore.server import store
 from txstore.server.accounts import scram
@@ -54,9 +53,7 @@ membership AS (
         WHERE NOT rolsuper
 )
 SELECT oid, rolname, rolsuper, rolcanlogin, coalesce(rolvaliduntil < now(), false),
-    ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM membership WHERE member = pg_roles.oid),
-    ARRAY(SELECT unnest(setconfig) FROM pg_db_role_setting, here
-        WHERE setrole = pg_roles.oid AND setdatabase IN (0, here.oid) ORDER BY setdatabase)
+    ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM membership WHERE member = pg_roles.oid)
 FROM pg_roles WHERE oid IN (TABLE used) OR oid = 10 ORDER BY rolname"""
 
 
@@ -73,7 +70,6 @@ class SourceRole:
     is_superuser: bool
     may_log_in: bool
     member_of: list[str]
-    settings: dict[str, str] = field(repr=False)
     password: str = field(repr=False)
 
     @property
@@ -92,30 +88,10 @@ def read_roles(conn: Connection) -> list[SourceRole]:
         ((system,),) = conn.execute("SELECT system_identifier FROM pg_control_system()")
     server = f"{system} at {conn.info.host}:{conn.info.port}"
     source_roles = []
-    for oid, name, is_superuser, may_log_in, has_expired, member_of, settings in rows:
+    for oid, name, is_superuser, may_log_in, has_expired, member_of in rows:
         password = "" if has_expired else passwords.get(name) or ""
-        source_roles.append(
-            SourceRole(server, oid, name, is_superuser, may_log_in, member_of, parse_settings(settings), password)
-        )
+        source_roles.append(SourceRole(server, oid, name, is_superuser, may_log_in, member_of, password))
     return source_roles
-
-
-def parse_settings(assignments: list[str]) -> dict[str, str]:
-    """Returns the values of texts like "TimeZone=UTC", by their names in lower case. A later one wins."""
-    pairs = [assignment.partition("=") for assignment in assignments]
-    return {name.lower(): value for name, _, value in pairs}
-
-
-def accepted_settings(settings: dict[str, str]) -> dict[str, str]:
-    """Returns those of the settings with which a session of the store can begin."""
-    accepted = {}
-    for name, text in settings.items():
-        try:
-            value = guc.validate_initial(name, text, guc.SessionSettings("", 0))
-        except StoreError:
-            continue
-        accepted[name] = value
-    return accepted
 
 
 class RolePlan:
@@ -242,21 +218,11 @@ class RolePlan:
         editor = RoleEditor(superuser.pk, "")
         for role in self._new:
             editor.create(self._names[role.name], RoleChange({"login": role.may_log_in}, _password(role)))
-            for setting, value in self._settings(role).items():
-                editor.set_default(self._names[role.name], setting, value)
         for group in self._new:
             members = [self._names[role.name] for role in self._copied if group.name in role.member_of]
             editor.set_membership([self._names[group.name]], members, True)
         # This precedes the commit, so a killed mover knows its roles again. Without that commit, no role will match.
         role_origins.save(cluster, ALL_MOVES, {role.origin: created for role, created in self._in_store(self._new)})
-
-    def _settings(self, role: SourceRole) -> dict[str, str]:
-        settings = accepted_settings(role.settings)
-        if "role" in settings:
-            assumed = self._names.get(settings.pop("role"), self.admin)
-            if assumed != self.admin:
-                settings["role"] = assumed
-        return settings
 
     def notes(self) -> list[Finding]:
         """Returns all in which the roles of the store differ from the source's."""
@@ -297,15 +263,6 @@ class RolePlan:
                 self._missing_memberships(),
                 "These memberships are not copied, because they could give rights beyond this database",
                 "If one is needed, GRANT the role or its privileges in the store.",
-            ),
-            (
-                [
-                    f"{setting} of {role.name}"
-                    for role in self._new
-                    for setting in sorted(role.settings.keys() - self._settings(role).keys())
-                ],
-                "The store does not take these settings of roles",
-                "Make sure that the application works without them.",
             ),
         ]
         return [Finding(f"{problem}: {listed(items)}.", remedy) for items, problem, remedy in cases if items]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from psycopg.sql import Identifier
@@ -36,7 +36,7 @@ _PLANNED_TOGETHER = {
 }  # fmt: skip
 _TABLE_PARTS = {"SEQUENCE", "SEQUENCE OWNED BY", "DEFAULT", "CONSTRAINT", "INDEX"}
 # These extensions only serve the administration of a PostgreSQL server.
-_TOOL_EXTENSIONS = {
+TOOL_EXTENSIONS = {
     "adminpack", "amcheck", "hypopg", "pageinspect", "pg_buffercache", "pg_freespacemap", "pg_prewarm", "pg_repack",
     "pg_stat_kcache", "pg_stat_statements", "pg_visibility", "pg_walinspect", "pgaudit", "pgrowlocks", "pgstattuple",
     "plpgsql",
@@ -86,8 +86,7 @@ def read_database(conn: Connection) -> SourceDatabase:
 def read_plans(conn: Connection, database: str, mapped: dict[str, str] | None = None) -> tuple[RolePlan, SettingsPlan]:
     """Returns which roles and settings a move into `database` gives the store."""
     source_roles = read_roles(conn)
-    # A role's own defaults would hold in all databases of the store.
-    role_plan = RolePlan([replace(role, settings={}) for role in source_roles], database, mapped)
+    role_plan = RolePlan(source_roles, database, mapped)
     users = [role.name for role in source_roles if role.may_log_in]
     return role_plan, SettingsPlan(of_source(conn), role_plan.name_of, users)
 
@@ -294,7 +293,7 @@ class SchemaBuilder:
         return obj.kind == "COMMENT" and not self._left_out_ids.isdisjoint(obj.needs)
 
     def _on_refused(self, obj: DumpedObject, error: StoreError) -> None:
-        if obj.kind in ("COMMENT", "STATISTICS") or (obj.kind == "EXTENSION" and obj.name in _TOOL_EXTENSIONS):
+        if obj.kind in ("COMMENT", "STATISTICS") or (obj.kind == "EXTENSION" and obj.name in TOOL_EXTENSIONS):
             self._left_out_ids.add(obj.id)
             self._outcome.left_out.append(obj)
         else:

@@ -91,7 +91,7 @@ class SchemaComparison:
 
     def _comparable(self, definitions: dict[str, Definition], is_source: bool) -> dict[str, Definition]:
         """Gives all roles the store's names, and leaves out what one side cannot have."""
-        tools = {f"extension {name}" for name in schema._TOOL_EXTENSIONS}
+        tools = {f"extension {name}" for name in schema.TOOL_EXTENSIONS}
         comparable = {}
         for label, definition in definitions.items():
             properties = dict(definition.properties)

@@ -34,7 +34,6 @@ from txstore.server.moving.errors import MoveError, PasswordMissing
 from txstore.server.moving.findings import listed
 from txstore.server.moving.mover import Mover, Terminal, refusal
 from txstore.server.moving.record import Action, Answer, Identity, Phase, Progress, Record, State, Summary, summaries
-from txstore.server.moving.roles import RolePlan, read_roles
 from txstore.server.moving.source import catalog, publication
 from txstore.server.moving.source.address import Source
 from txstore.server.operations import audit
@@ -240,10 +239,7 @@ def _role_pair(text: str) -> tuple[str, str]:
 
 def _checked(cluster: Cluster, source: Source, database: str, mapped: dict[str, str]) -> check.CheckReport:
     with _live_line(_error_console()) as show:
-        report = check.check(cluster, source, database, show, mapped)
-    with closing(source.connect()) as connection:
-        report.obstacles += RolePlan(read_roles(connection), database, mapped).obstacles()
-    return report
+        return check.check(cluster, source, database, show, mapped)
 
 
 def _treat_signals_as_ctrl_c() -> None:

@@ -123,13 +123,13 @@ _OBSTACLES = [
     ),
     _Rule(
         """SELECT DISTINCT relowner::regrole FROM relations
-        WHERE relkind IN ('r', 'S') AND pg_has_role(relowner, 'USAGE') AND NOT pg_has_role(relowner,
+        WHERE relkind IN ('r', 'm', 'S') AND pg_has_role(relowner, 'USAGE') AND NOT pg_has_role(relowner,
             CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END)""",
         "The move reads and writes each table as its owner, and the role {role} may not become: {names}.",
         "Run GRANT {names} TO {role} WITH SET TRUE.",
     ),
     _Rule(
-        """SELECT role::regrole FROM (SELECT relowner FROM relations WHERE relkind IN ('r', 'S')
+        """SELECT role::regrole FROM (SELECT relowner FROM relations WHERE relkind IN ('r', 'm', 'S')
             UNION SELECT oid FROM pg_roles WHERE rolname = current_user) AS needing (role)
         WHERE NOT has_database_privilege(role, current_database(), 'TEMPORARY')""",
         "The move needs a temporary table for itself and for each owner, and these roles may not have one: {names}.",
