@@ -115,7 +115,7 @@ def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], script:
     # The setting changes no catalog, but it does not stop the triggers that are enabled in these ways.
     if not any(" ENABLE ALWAYS " in sql or " ENABLE REPLICA " in sql for sql in scripts):
         return ["SET LOCAL session_replication_role = replica", *script, "SET LOCAL session_replication_role = origin"]
-    database.count_dead_entries(len(muted))
+    database.vacuum.count_dead_entries(len(muted))
     return [f"CALL txstore_mute({_array(muted)}::regclass[], false)", *script, "CALL txstore_unmute()"]
 
 

@@ -170,7 +170,7 @@ class _WorkerState:
         """
         catalog = self.read_catalogs(evaluator, catalog_ts, context).of(context, layer)
         database = self.connected(database_def(catalog.entries.database))
-        database.wait_for_vacuum()
+        database.vacuum.wait()
         # Past entries keep their versions when their privileges change, so plans for them need the catalog's version.
         source = evaluator, catalog_ts, catalog.entries.version if catalog_ts else layer.version
         if self._planned_for != source:

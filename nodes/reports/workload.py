@@ -22,7 +22,7 @@ from nodes.gateway.failures.errors import describe_lock, key_values
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.snapshots import SnapshotUsage
-from nodes.postgres.catalog.database import table_oid
+from nodes.postgres.catalog.oids import table_oid
 from nodes.recorders.activity import RequestKind
 from nodes.recorders.lock_waits import participant_of
 from nodes.recorders.passwords import without_password

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodes.gateway.catalog.committed import Catalog
-from nodes.postgres.catalog.database import table_oid
+from nodes.postgres.catalog.oids import table_oid
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.schema import EntryKind, IndexDef, TableDef
 from txstore.protocol import temporary

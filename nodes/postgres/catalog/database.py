@@ -16,46 +16,45 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from functools import cached_property
 from typing import NamedTuple
 
-import msgspec
 import xxhash
 from msgspec.structs import replace
 
 from nodes.graphs import closure
 from nodes.postgres.catalog import privileges
 from nodes.postgres.catalog.altering import alter_table_sql
-from nodes.postgres.catalog.bodies import adapted_function, with_bounded_memory
 from nodes.postgres.catalog.collations import fold
 from nodes.postgres.catalog.databases import listing_sql
-from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keywords
-from nodes.postgres.client.connection import FILE_FUNCTIONS, FIRST_USER_ID, PostgresConnection
+from nodes.postgres.catalog.names import NameResolver
+from nodes.postgres.catalog.objects import ObjectIndex
+from nodes.postgres.catalog.scripts import (
+    MATERIALIZED,
+    EntryScripts,
+    drop_keyword,
+    literal_list,
+    order_sql,
+    without_domain_checks,
+)
+from nodes.postgres.catalog.vacuum import Vacuum
+from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection
 from nodes.postgres.client.temp_files import CACHE_DATABASE
 from nodes.sql import routines
-from nodes.sql.catalog import Catalog, name_in_catalog
+from nodes.sql.catalog import Catalog
 from nodes.sql.conversion import EntryConverter, needs_conversion
-from nodes.sql.ddl.introspection import PgObject, refresh_sql
+from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
-from nodes.sql.schema import ROUTINES, SHARED_KINDS, EntryKind, ForeignKeyDef, TableDef
+from nodes.sql.schema import ROUTINES, SHARED_KINDS, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
-from nodes.sql.values import collations, types
+from nodes.sql.values import collations
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
-from txstore.protocol import temporary
-from txstore.protocol.namespaces import namespace_of
-from txstore.protocol.quoting import quote_literal
-from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID, StatementContext
+from txstore.protocol.requests import DEFAULT_CONTEXT, StatementContext
 from txstore.protocol.roles import ADMIN
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
-MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
-MAX_DEAD_ENTRIES = 300  # after about this many changes of PostgreSQL's catalogs, they are vacuumed
-ROLE_VACUUM_TRANSACTIONS = 200  # each leaves dead memberships (`txstore_lend_role`); so many are vacuumed together
-FIRST_TABLE_ID = FIRST_TYPE_ID + FIRST_TYPE_ID // 2  # see `table_oid`
 SCRATCH_SCHEMA = f"txstore_scratch_{secrets.token_hex(8)}"  # no user can take this name
 # These are the kinds of tables and of their parts.
 TABLE_KINDS = (
@@ -76,14 +75,11 @@ _TABLE_COUNTS: dict[str, int] = {
     EntryKind.TRIGGER: 1,
     EntryKind.FOREIGN_KEY: 2,
 }
-_MATERIALIZED = "materialized view"  # the kind by which it is dropped
 _READS_CATALOGS = re.compile(
     r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|temp|notify|advisory|try_advisory)\w+"
     r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
     r"|has_\w+_privilege|(to_)?regrole"
 )
-# Loading and DDL leave dead rows in these catalogs.
-_CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 
 _available: set[str] = set()  # the extensions of this node's build
 collations.fold_in_postgres = fold  # nodes/sql does no I/O, so it gets this function from here
@@ -96,35 +92,16 @@ class LoadedEntry(NamedTuple):
     """
 
     digest: str
-    kind: str  # an EntryKind, or _MATERIALIZED
+    kind: str  # an EntryKind, or MATERIALIZED
     sql_name: str
     depends_on: list[str]
-
-
-class ObjectName(NamedTuple):
-    """Describes an object of the database. `name` is as in the catalog, and `table` owns an index or a foreign key."""
-
-    kind: EntryKind
-    name: str
-    short_name: str
-    table: str
-
-    @property
-    def lookup_names(self) -> set[str]:
-        """Returns the names under which `ids_of` finds the object. An index is also found by its table's name, because
-        a table of version 0.2.0 has no entry for the index of its primary key.
-        """
-        return {self.name, self.table} if self.kind == EntryKind.INDEX else {self.name}
-
-
-ObjectNames = dict[str, ObjectName]  # by PostgreSQL's id
 
 
 class EmbeddedDatabase:
     """A worker's database in the embedded PostgreSQL, with the entries that are loaded into it.
 
     `sync` drops what has changed, and `load` creates what a statement needs. `entries` is the catalog that the database
-    follows. The class also looks up the names behind the ids in a typed tree, as an `OidResolver`.
+    follows. `objects` lists what it holds by PostgreSQL's ids, and `names` looks up the other ids in a typed tree.
 
     `maintenance` encloses the work that serves all tasks. A database that `is_for_tools` answers catalog queries of
     programs such as psql and pg_dump, and never gets rows. Its catalogs leave out the store's own tables, which no dump
@@ -139,16 +116,8 @@ class EmbeddedDatabase:
     ) -> None:
         self.connection = connection
         self._is_for_tools = is_for_tools
-        # Entries of these kinds are *renumbered*: their type gets the object id `type_id`, which is the same on all
-        # nodes. Dropping one costs a new connection (see `sync`).
-        self._renumbered = (
-            [EntryKind.TYPE, EntryKind.DOMAIN, EntryKind.TABLE, EntryKind.VIEW, _MATERIALIZED]
-            if is_for_tools
-            else [EntryKind.TYPE, EntryKind.DOMAIN]
-        )
+        self._sql = EntryScripts(is_for_tools, connection.database.startswith(CACHE_DATABASE))
         self._maintenance = maintenance
-        self._is_vacuuming = False
-        self._transactions = 0  # since the last VACUUM of the memberships
         self.entries = Catalog()
         self.roles = Roles(None)
         self._access: tuple[int, str] | None = None  # the roles' version and the script of the last `_sync_roles`
@@ -158,27 +127,15 @@ class EmbeddedDatabase:
         self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
         self.revision: object = None  # the state of the catalog that it follows; see `DatabaseCatalog` in databases.py
         self._listing = ""  # the statement that has last filled pg_database
-        self.times = DEFAULT_TIMES  # of the statement that is being analysed
-        self.literals: list[int] = []  # the parameters of a template that stand for literals; see `OidResolver`
         self.broken: dict[str, str] = {}  # why each entry could not be loaded; see broken.py
         self._converter: EntryConverter | None = None  # for `entries`, once an old one is needed
         self._loaded: dict[str, LoadedEntry] = {}
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
+        self.objects = ObjectIndex(connection, lambda: self.entries)
+        self.names = NameResolver(connection, self.entry_of)
         self.read_loaded()
-        self._objects: ObjectNames = {}  # what `objects` has listed so far
-        self._ids_by_name: dict[str, dict[str, int]] = {}  # each id with its place in the order of listing
-        self._listed_count = 0
-        self.has_listed_domain = False
         self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see ddl/descriptions.py
-        self._newest_id = 0  # among the objects, apart from the renumbered ones
-        self._has_new_objects = True
-        self._names: dict[tuple[str, str], str] = {}  # caches the answers of `_name`
-        # This counts each table's rolled-back rows. Those of earlier workers are unknown, so it assumes the most.
-        self._dead_rows = Counter[str](
-            dict.fromkeys((loaded.sql_name for loaded in self._loaded.values()), MAX_DEAD_ROWS)
-        )
-        # This is a rough count of the changes of PostgreSQL's catalogs since their last VACUUM.
-        self._dead_entries = 0
+        self.vacuum = Vacuum(connection, maintenance, [loaded.sql_name for loaded in self._loaded.values()])
         # `database` is "" for a worker's ordinary database. Its last worker may have been killed while it was writing,
         # so the disk space of its tables is freed.
         if not connection.database:
@@ -203,7 +160,7 @@ class EmbeddedDatabase:
         if self._has_other_callers:
             self.connection.run("CALL txstore_recompile()")
             self._has_other_callers = False
-            self._dead_entries += 3
+            self.vacuum.count_dead_entries(3)
 
     # -- following the catalog
 
@@ -211,7 +168,7 @@ class EmbeddedDatabase:
         """Reads which entries the database holds, including those that other workers have loaded."""
         rows = self.connection.rows("TABLE txstore_loaded")
         self._loaded = {name: LoadedEntry(*json.loads(loaded)) for name, loaded in rows}
-        self._unlisted = set(self._loaded)  # `objects` may not have seen these
+        self.objects.unlisted = set(self._loaded)
 
     def sync(self, entries: Catalog, changed: set[str] | None) -> bool:
         """Makes the database follow `entries`, by dropping or altering what differs from them.
@@ -253,14 +210,15 @@ class EmbeddedDatabase:
         # The drops may take several transactions. Their digests (element 0 of the JSON) are cleared first, so that the
         # next worker finishes the job if this one is killed.
         if names:
+            listed = literal_list(names)
             self._commit(
-                [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
+                [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({listed})"]
             )
             for start in range(0, len(script), LOAD_BATCH_SIZE):
                 self._commit(script[start : start + LOAD_BATCH_SIZE])
-            self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
+            self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({listed})"])
             self._forget(set(names))
-        has_dropped_type = any(drop.kind in (*self._renumbered, EntryKind.EXTENSION) for drop in drops)
+        has_dropped_type = any(drop.kind in (*self._sql.renumbered, EntryKind.EXTENSION) for drop in drops)
         return not has_dropped_type and not self._may_declare([*drops, *altered.values()])
 
     def _alter(self, stale: set[str]) -> dict[str, LoadedEntry]:
@@ -280,10 +238,14 @@ class EmbeddedDatabase:
             return {}
         tables = [self.entries.by_name[name] for name, old in alterable.items() if old.kind == EntryKind.TABLE]
         loaded = {table.name: alterable[table.name]._replace(digest=self._digest(table)) for table in tables}
-        script = [self._adapted(scripts[name]) for name in alterable]
+        script = [self._sql.adapted(scripts[name]) for name in alterable]
         try:
             self._commit(
-                [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*alterable])})", _insert_sql(loaded)]
+                [
+                    *script,
+                    f"DELETE FROM txstore_loaded WHERE name IN ({literal_list([*alterable])})",
+                    _insert_sql(loaded),
+                ]
             )
         except BadRequest, NotSupported, TooLarge:  # ALTER computes a CHECK's constants, and CREATE does not
             return {}
@@ -322,12 +284,11 @@ class EmbeddedDatabase:
 
     def _forget(self, gone: set[str]) -> None:
         """Removes the dropped entries with these names from all caches."""
-        for id in [id for id, obj in self._objects.items() if obj.name in gone or obj.table in gone]:
-            self._remove_object(id)
-        self.descriptions = {id: description for id, description in self.descriptions.items() if id in self._objects}
+        for id in self.objects.forget(gone):
+            self.descriptions.pop(id, None)
         self._forget_descriptions([self._loaded[name] for name in gone])
         for name in gone:
-            del self._dead_rows[self._loaded.pop(name).sql_name]
+            self.vacuum.forget_table(self._loaded.pop(name).sql_name)
             self._scripts.pop(name, None)
 
     def _forget_descriptions(self, created_or_dropped: Iterable[LoadedEntry]) -> None:
@@ -340,7 +301,7 @@ class EmbeddedDatabase:
         looks them up only once in a session."""
         names = identifiers_in(
             " ".join(
-                [gone.sql_name for gone in dropped if gone.kind in (EntryKind.TABLE, EntryKind.VIEW, _MATERIALIZED)]
+                [gone.sql_name for gone in dropped if gone.kind in (EntryKind.TABLE, EntryKind.VIEW, MATERIALIZED)]
             )
         )
         loaded_routines = (
@@ -539,15 +500,15 @@ class EmbeddedDatabase:
         staged = [index for table in tables for index in self.entries.staged(table)]
         for index in staged:
             self.load(self.entries.dependencies(index))
-            self._dead_entries += 1
-        return "; ".join([self._without_domain_checks(index, index.script) for index in staged])
+            self.vacuum.count_dead_entries(1)
+        return "; ".join([without_domain_checks(self.entries, index, index.script) for index in staged])
 
     def _create(self, entries: list[TableDef]) -> None:
         """Creates the entries in this order, in one transaction, and gives them their owners and privileges."""
         loaded = {
             entry.name: LoadedEntry(
                 self._digest(entry),
-                _MATERIALIZED if entry.is_materialized_view else entry.kind,
+                MATERIALIZED if entry.is_materialized_view else entry.kind,
                 entry.sql_name,
                 list(entry.depends_on),
             )
@@ -556,9 +517,14 @@ class EmbeddedDatabase:
         # The store checks foreign keys itself, so PostgreSQL only carries out their actions.
         foreign_keys = [entry for entry in entries if entry.kind == EntryKind.FOREIGN_KEY and not self._is_for_tools]
         disable_checks = (
-            [*map(self._order_sql, foreign_keys), "CALL txstore_disable_fk_checks()"] if foreign_keys else []
+            [*[order_sql(self.entries, key) for key in foreign_keys], "CALL txstore_disable_fk_checks()"]
+            if foreign_keys
+            else []
         )
-        scripts = map(self._adapted, map(self._script, entries))
+        scripts = [
+            without_domain_checks(self.entries, entry, self._sql.adapted(self._sql.creating(self.entries, entry)))
+            for entry in entries
+        ]
         insert = _insert_sql(loaded)
         # The loader borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}
@@ -567,73 +533,15 @@ class EmbeddedDatabase:
         needed.add(self.public_schema)
         take_back = {entry: sql for entry in needed if (sql := privileges.take_back_sql(entry, entry.name in indexed))}
         hand_over = [self.hand_over_sql(entry) for entry in (*entries, *take_back)]
-        self._commit(
-            [
-                *take_back.values(),
-                *map(self._without_domain_checks, entries, scripts, strict=False),
-                *hand_over,
-                *disable_checks,
-                insert,
-            ]
-        )
+        self._commit([*take_back.values(), *scripts, *hand_over, *disable_checks, insert])
         self._loaded |= loaded
         self._scripts |= {entry.name: entry.script for entry in entries}
-        self._unlisted.update(loaded)
+        self.objects.unlisted.update(loaded)
         self._forget_descriptions(loaded.values())
-
-    def _order_sql(self, key: TableDef) -> str:
-        """Returns the statement that makes a foreign key act in the order of its entry's id, and not in the order of
-        loading.
-        """
-        table = self.entries.by_name[key.depends_on[0]]
-        return f"CALL txstore_order_actions({_list([table.sql_name, key.short_name])}, {key.id})"
-
-    def _disabled_sides_sql(self, key: TableDef, detail: ForeignKeyDef) -> str:
-        """Returns the statements that follow a foreign key's script if DISABLE TRIGGER ALL has disabled its sides."""
-        if not detail.is_child_disabled and not detail.is_parent_disabled:
-            return ""
-        names = _list([self.entries.by_name[key.depends_on[0]].sql_name, key.short_name])
-        return (
-            f"; CALL txstore_switch_key({names}, true, {detail.is_child_disabled})"
-            f"; CALL txstore_switch_key({names}, false, {detail.is_parent_disabled})"
-        )
-
-    def _adapted(self, script: str) -> str:
-        """Returns a script with keywords such as CURRENT_DATE in the form that this database needs (rewriting.py)."""
-        return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)
 
     def hand_over_sql(self, entry: TableDef) -> str:
         """Returns the statements that give a loaded entry its owner and its privileges (privileges.py)."""
         return privileges.hand_over_sql(entry, self.roles.effective(entry.privileges), self._is_for_tools)
-
-    def _script(self, entry: TableDef) -> str:
-        """Returns the statements that create an entry in this database."""
-        # No code runs in the table cache, so it has no triggers, and its routines are disabled.
-        if entry.kind == EntryKind.TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
-            return ""
-        if entry.kind in ROUTINES:
-            script = with_bounded_memory(entry.script if self._is_for_tools else adapted_function(entry.script))
-            if self.connection.database.startswith(CACHE_DATABASE):
-                script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
-            return f"SET LOCAL check_function_bodies = off; {script}"
-        if isinstance(entry.detail, ForeignKeyDef):
-            return entry.script + self._disabled_sides_sql(entry, entry.detail)
-        if entry.kind == EntryKind.EXTENSION:
-            return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
-        if entry.kind == EntryKind.SCHEMA and temporary.schema_of(entry.name):
-            return f"CALL txstore_create_temp_schema('{entry.short_name}')"
-        if entry.kind == EntryKind.SCHEMA and self._is_for_tools:
-            return f"{entry.script}; CALL txstore_renumber_schema({quote_literal(entry.sql_name)}, {table_oid(entry)})"
-        if refresh := refresh_sql(entry):  # refreshing a materialized view would run its query
-            populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
-            entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
-        if entry.kind == EntryKind.TABLE and not self.connection.database.startswith(CACHE_DATABASE):
-            renumber = f"CALL txstore_renumber_table({quote_literal(entry.sql_name)}, {table_oid(entry)})"
-            entry = replace(entry, script=f"{entry.script}; {renumber}")
-        if entry.kind not in self._renumbered:
-            return entry.script
-        procedure = "txstore_renumber_row" if entry.kind in (EntryKind.TABLE, EntryKind.VIEW) else "txstore_renumber"
-        return f"{entry.script}; CALL {procedure}({quote_literal(entry.sql_name)}, {type_id(entry)})"
 
     def _digest(self, entry: TableDef | None) -> str:
         """Returns a hash of all that goes into loading an entry. None stands for an entry that the catalog no longer
@@ -642,24 +550,15 @@ class EmbeddedDatabase:
         if entry is None:
             return "none"
         access = self.roles.effective(entry.privileges)
-        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{self._script(entry)}{access}".encode())
-
-    def _without_domain_checks(self, entry: TableDef, script: str) -> str:
-        """Returns the entry's script, with the constraints of domains suspended around it if necessary. A domain would
-        validate the constant arrays and records in the script again, and might refuse them by now.
-        """
-        if not may_check_domains(script) or all(
-            needed.kind != EntryKind.DOMAIN for needed in closure([entry], self.entries.dependencies)
-        ):
-            return script
-        return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
+        script = self._sql.creating(self.entries, entry)
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{script}{access}".encode())
 
     def _commit(self, statements: list[str]) -> None:
-        self._has_new_objects = True
-        self._dead_entries += len(statements)
+        self.objects.is_outdated = True
+        self.vacuum.count_dead_entries(len(statements))
         self.connection.commit(";\n".join(statements))
 
-    # -- cleaning up
+    # -- for the tasks
 
     def roll_back(self, filled: dict[str, int] | None = None) -> None:
         """Rolls the transaction back, and starts a VACUUM where many dead rows have piled up. It does not wait for
@@ -671,215 +570,12 @@ class EmbeddedDatabase:
         if not self.connection.is_open:
             return
         self.connection.send("ROLLBACK")
-        self._dead_rows.update(filled or {})
-        self._dead_entries += 10 if filled is None else 0
-        for name in [name for name in filled or () if self._dead_rows[name] > MAX_DEAD_ROWS]:
-            del self._dead_rows[name]
-            self._dead_entries += 1
-            self.connection.send(f"CALL txstore_shrink({quote_literal(name)})")
-            self.connection.send(f"VACUUM {name}")
-            # Without statistics, PostgreSQL plans as it does for a new table.
-            self.connection.send(
-                "SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class JOIN pg_namespace AS n"
-                f" ON n.oid = relnamespace WHERE pg_class.oid = {quote_literal(name)}::regclass"
-            )
-        if self._dead_entries > MAX_DEAD_ENTRIES:
-            self._dead_entries = 0
-            self._is_vacuuming = True
-            self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded")
-        self._transactions += self.connection.is_watched
-        if self._transactions > ROLE_VACUUM_TRANSACTIONS:  # all workers share this catalog, so none may wait for it
-            self._transactions = 0
-            self.connection.send("VACUUM (SKIP_LOCKED, TRUNCATE false) pg_auth_members")
-
-    def count_dead_entries(self, count: int) -> None:
-        """Counts changes of PostgreSQL's catalogs that will be rolled back, towards the next VACUUM."""
-        self._dead_entries += count
-
-    def wait_for_vacuum(self) -> None:
-        """Waits for the VACUUM that an earlier task has started."""
-        if self._is_vacuuming:
-            self._is_vacuuming = False
-            with self._maintenance():
-                self.connection.run("")
-
-    # -- ids
-
-    def objects(self) -> ObjectNames:
-        """Returns the names of the database's objects by their ids. It asks PostgreSQL only after something was loaded
-        or dropped.
-        """
-        if self._has_new_objects:
-            loaded = filter(None, map(self.entries.table, self._unlisted))
-            fixed_ids = {str(table_oid(entry)) for entry in loaded if entry.kind in (EntryKind.TABLE, EntryKind.SCHEMA)}
-            for id, obj in self.read_objects([id for id in fixed_ids if id not in self._objects]).items():
-                if id not in self._objects:
-                    self._add_object(id, obj)
-            self._unlisted.clear()
-            self._has_new_objects = False
-        return self._objects
-
-    def _add_object(self, id: str, added: ObjectName) -> None:
-        self._objects[id] = added
-        self._listed_count += 1
-        for name in added.lookup_names:
-            self._ids_by_name.setdefault(name, {})[id] = self._listed_count
-        self.has_listed_domain |= added.kind == EntryKind.DOMAIN
-        if self._newest_id < int(id) < FIRST_TYPE_ID:
-            self._newest_id = int(id)
-
-    def _remove_object(self, id: str) -> None:
-        for name in self._objects.pop(id).lookup_names:
-            del self._ids_by_name[name][id]
-            if not self._ids_by_name[name]:
-                del self._ids_by_name[name]
-
-    def ids_of(self, names: set[str]) -> list[str]:
-        """Returns the ids of the objects with these names and of their indexes, in the order of `objects`."""
-        self.objects()
-        places: dict[str, int] = {}
-        for name in names:
-            places |= self._ids_by_name.get(name, {})
-        return sorted(places, key=places.__getitem__)
-
-    def read_objects(self, ids: list[str]) -> ObjectNames:
-        """Asks PostgreSQL for the objects that `objects` has not listed yet, those of `ids` that still exist, and the
-        renumbered types.
-
-        After DDL, that shows what it has added and what it has left. New objects come in the order of their creation,
-        in which their entries then get their ids.
-        """
-        arguments = f"'{{{','.join(ids)}}}', {self._newest_id}, {FIRST_TABLE_ID}"
-        rows = self.connection.rows(f"SELECT * FROM txstore_list_objects({arguments})")
-        listed: ObjectNames = {}
-        namespace = self.entries.namespace
-        for id, kind_name, schema, word, owner, suffix in rows:  # a table comes before its parts
-            kind = EntryKind(kind_name)
-            parent = listed.get(owner) or self._objects.get(owner)
-            table = "" if parent is None else parent.name.removeprefix(namespace)
-            is_part = kind in (EntryKind.FOREIGN_KEY, EntryKind.TRIGGER)
-            name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
-            listed[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)
-        return listed
+        self.vacuum.after_rollback(filled)
 
     def entry_of(self, id: str) -> TableDef | None:
         """Returns the entry for one of PostgreSQL's object ids, or None for a built-in or unknown object."""
-        obj = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
+        obj = self.objects.by_id().get(id) if int(id) >= FIRST_USER_ID else None
         return None if obj is None else self.entries.table(obj.name)
-
-    def operator(self, id: str) -> str:
-        """Returns the name of the operator with this id."""
-        return self._name("SELECT txstore_qualified(oid, oprname) FROM pg_operator WHERE oid = ", id)
-
-    def function(self, id: str) -> str:
-        """Returns the name of the function with this id."""
-        return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
-
-    def is_polymorphic(self, id: str) -> bool:
-        """Returns whether the function with this id takes other types than it declares, as through VARIADIC."""
-        pseudo_types = "ARRAY(SELECT t.oid FROM pg_type AS t WHERE typtype = 'p')"
-        query = f"SELECT provariadic <> 0 OR proargtypes::oid[] && {pseudo_types} FROM pg_proc WHERE oid = "
-        return self._name(query, id) == "t"
-
-    @cached_property
-    def missing_functions(self) -> dict[str, str]:
-        """Maps the ids of the built-in functions that the store does not have to their names."""
-        query = f"""SELECT oid, proname FROM pg_proc WHERE oid < {FIRST_USER_ID} AND proacl IS NOT NULL
-            AND proname !~ '^(txstore_|{FILE_FUNCTIONS})' AND NOT has_function_privilege('public', oid, 'EXECUTE')"""
-        return dict(self.connection.rows(query))
-
-    def type(self, id: str) -> str:
-        """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
-        return self.result_type(id)[0]
-
-    def result_type(self, id: str) -> tuple[str, int]:
-        """Returns the `type` and the `type_id` of a `Column` with this type: our name for it, and an id that is the
-        same on all nodes. That id is 0 unless it is a user's type or a row type.
-        """
-        if int(id) in types.NATIVE:
-            return types.NATIVE[int(id)], 0
-        oid, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
-        name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
-        if int(oid) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
-            stable_id = int(oid)
-        else:
-            stable_id = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
-        return f"{name}[]" if is_array == "t" else name, stable_id
-
-    def operand_type(self, operator: str) -> str:
-        """Returns the id of the type of an operator's left operand."""
-        return self._name("SELECT oprleft FROM pg_operator WHERE oid = ", operator)
-
-    def extension_type(self, id: str) -> str:
-        """Returns the name of a type without its schema if an extension defines it, or else ""."""
-        query = "SELECT max(typname) FROM pg_type WHERE typtype = 'b' AND typelem = 0 AND oid = "
-        return self._name(query, id) if int(id) >= FIRST_USER_ID else ""
-
-    def extensions_of(self, ids: Iterable[str]) -> dict[str, str]:
-        """Maps those of the ids that belong to an extension to the id of that extension."""
-        own = [id for id in ids if int(id) >= FIRST_USER_ID]
-        query = f"SELECT id, extension FROM txstore_members WHERE id IN ({_list(own)})"
-        return dict(self.connection.rows(query)) if own else {}
-
-    def collation(self, id: str) -> collations.Collation:
-        if id == collations.NONE:
-            return collations.C
-        return _decode_collation(self._name("SELECT txstore_collation(oid) FROM pg_collation WHERE oid = ", id))
-
-    def is_enum(self, id: str) -> bool:
-        return self._name("SELECT count(*) FROM pg_type WHERE typtype = 'e' AND oid = ", id) == "1"
-
-    def field_types(self, type: str) -> list[str]:
-        """Returns our names of the types of a composite type's fields, or [] for another type."""
-        fields = f"pg_attribute JOIN pg_type ON typrelid = attrelid WHERE pg_type.oid = {quote_literal(type)}::regtype"
-        return [self.type(id) for (id,) in self.connection.rows(f"SELECT atttypid FROM {fields} ORDER BY attnum")]
-
-    def _name(self, query: str, id: str) -> str:
-        """Completes `query` with the id, and returns its single value. The answer is cached, except for the description
-        of a user's type.
-        """
-        if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
-            self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]
-        return self._names[query, id]
-
-
-_decode_collation = msgspec.json.Decoder(collations.Collation).decode
-
-# This describes a type, with domains resolved. It gives its id, the id of its element (or its own), that element's
-# relation (or 0), whether it is an array, and the element's name.
-_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
-    format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
-    pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
-    WHERE given.oid = """
-
-
-def drop_keyword(kind: str) -> str:
-    """Returns the word with which DROP names this kind of entry.
-
-    DROP AGGREGATE wants other arguments than `sql_name` has, so an aggregate is dropped as a ROUTINE. Other routines
-    are not, because DROP ROUTINE would also match OUT parameters.
-    """
-    return "ROUTINE" if kind == EntryKind.AGGREGATE else kind
-
-
-def may_check_domains(script: str) -> bool:
-    """Returns whether a definition, as PostgreSQL prints it, may have a constant array or record, such as
-    `'{1,2}'::d[]`. Reading such a constant runs the constraints of the domains in it.
-    """
-    return "}'::" in script or ")'::" in script
-
-
-def _in_namespace(local: ObjectName, namespace: str) -> ObjectName:
-    """Returns the object with its database's namespace in front of its names. Raises NotSupported if its own name looks
-    as if it had one.
-    """
-    if prefix := namespace_of(local.name):
-        raise NotSupported(f'a name with "{prefix}" in front, which stands for a database: choose another one')
-    return (
-        local._replace(name=namespace + local.name, table=local.table and namespace + local.table)
-        if namespace
-        else local
-    )
 
 
 def _reads_catalogs(entry: TableDef) -> bool:
@@ -891,23 +587,7 @@ def _reads_catalogs(entry: TableDef) -> bool:
     )
 
 
-def type_id(entry: TableDef) -> int:
-    """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
-    return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
-
-
-def table_oid(entry: TableDef) -> int:
-    """Returns the id that a table has in pg_class, or that tools see for a schema. Other relations have different ones
-    in each embedded database.
-    """
-    return FIRST_TABLE_ID + (entry.first_id or entry.id)
-
-
 def _insert_sql(loaded: dict[str, LoadedEntry]) -> str:
     """Returns the statement that lists these entries in `txstore_loaded`, or "" if there are none."""
-    rows = ", ".join([f"({_list([name, json.dumps(entry)])})" for name, entry in loaded.items()])
+    rows = ", ".join([f"({literal_list([name, json.dumps(entry)])})" for name, entry in loaded.items()])
     return f"INSERT INTO txstore_loaded VALUES {rows}" if rows else ""
-
-
-def _list(names: list[str]) -> str:
-    return ", ".join(map(quote_literal, names))

@@ -72,7 +72,7 @@ def prelude_sql(database: EmbeddedDatabase, statements: Sequence[str], affected:
     """
     if hiding := hiding_sql(database):
         return "" if any(RESERVED_PREFIX in sql for sql in statements) else hiding
-    loaded = map(database.entry_of, database.objects()) if action_of(statements[0]) == "drop" else ()
+    loaded = map(database.entry_of, database.objects.by_id()) if action_of(statements[0]) == "drop" else ()
     own_tables = [
         entry for entry in loaded if entry and entry.kind == EntryKind.TABLE and entry.name.startswith(RESERVED_PREFIX)
     ]

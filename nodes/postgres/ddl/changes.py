@@ -187,7 +187,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""
         affected = load_affected(database, identifiers)
         database.refuse_broken(entry for entry in affected if entry.kind in (EntryKind.FOREIGN_KEY, EntryKind.TRIGGER))
-        database.objects()
+        database.objects.by_id()
         try:
             database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}")
             # TRUNCATE gives each table that it empties, and each sequence that it restarts, a new file.
@@ -196,7 +196,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             renewed = [
                 database.entry_of(id) for id, file in database.connection.rows(_FILES) if (id, file) not in before
             ]
-            database.count_dead_entries(len(renewed))
+            database.vacuum.count_dead_entries(len(renewed))
         finally:
             database.roll_back()
         tables = [entry for entry in renewed if entry and entry.kind == EntryKind.TABLE and entry.id != CATALOG_TABLE]
@@ -259,7 +259,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         built_in = grants.changed_built_ins(database, self.request.statements)
         built_in += public_schema.changed_entry(database, dry_run)
         unloaded = broken.dropped_along(database, dry_run, any(entry.script == PUBLIC_DROPPED for entry in built_in))
-        plan = plan_change(self.request, database.entries, dry_run, database, built_in, unloaded)
+        plan = plan_change(self.request, database.entries, dry_run, database.names, built_in, unloaded)
         # A restore that publishes a table puts it among the objects of others, which may take over its calls.
         if not (self.request.is_restore and self.request.is_alone):
             overloads.refuse_foreign_callers(database, dry_run, callers)
@@ -273,8 +273,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         leaves the transaction open for the caller to roll back.
         """
         database.connection.warnings = []
-        existing = objects = database.objects()
-        ids = database.ids_of(names)
+        existing = objects = database.objects.by_id()
+        ids = database.objects.ids_of(names)
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
         before = describe_before(database, ids)
         shard_by = dict[str, tuple[str, ...]]()
@@ -288,14 +288,14 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         for number, sql in enumerate(self.request.statements):
             stmt = run_ddl(database, number, sql, self.request.times)
             previous = objects
-            objects = database.read_objects(ids)
+            objects = database.objects.read(ids)
             if stmt.name_list is not None:  # the statement has SHARD BY
                 shard_by |= {
                     id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == EntryKind.TABLE
                 }
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        elif database.has_listed_domain or EntryKind.DOMAIN in [obj.kind for obj in objects.values()]:
+        elif database.objects.has_listed_domain or EntryKind.DOMAIN in [obj.kind for obj in objects.values()]:
             _refuse_domain_constants(database, [id for id in objects if id in before or id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)

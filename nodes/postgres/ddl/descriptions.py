@@ -16,7 +16,8 @@ from copy import copy
 import msgspec
 
 from nodes.postgres.catalog.bodies import refuse_markers, restored_function
-from nodes.postgres.catalog.database import TABLE_KINDS, EmbeddedDatabase, ObjectName, ObjectNames
+from nodes.postgres.catalog.database import TABLE_KINDS, EmbeddedDatabase
+from nodes.postgres.catalog.objects import ObjectName, ObjectNames
 from nodes.postgres.ddl import grants
 from nodes.sql.ddl.diff import Objects
 from nodes.sql.ddl.introspection import PgObject
@@ -26,7 +27,7 @@ from txstore.protocol.quoting import quote_literal
 
 def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
     """Describes the objects with these ids before the DDL, and caches the descriptions."""
-    objects = database.objects()
+    objects = database.objects.by_id()
     versions = _row_versions(database, ids)
     described = _cached(database, versions)
     for id, obj in _describe(database, objects, [id for id in ids if id not in described]).items():
@@ -39,7 +40,7 @@ def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
 
 def describe_after(database: EmbeddedDatabase, listed: ObjectNames, before: Objects) -> Objects:
     """Describes the `listed` objects that are new, or remain from `before`."""
-    existing = database.objects()
+    existing = database.objects.by_id()
     objects = ChainMap(listed, existing)
     ids = [id for id in listed if id in before or id not in existing]
     cached = _cached(database, _row_versions(database, [id for id in ids if id in database.descriptions]))
@@ -97,7 +98,7 @@ def _describe(database: EmbeddedDatabase, objects: Mapping[str, ObjectName], ids
     described = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
     unlisted = {str(id) for obj in described.values() for id in obj.depends_on if str(id) not in objects}
     may_have_extensions = database.entries.implicit or any(objects[id].kind == EntryKind.EXTENSION for id in ids)
-    extensions = database.extensions_of(unlisted) if may_have_extensions else {}
+    extensions = database.names.extensions_of(unlisted) if may_have_extensions else {}
     for id, obj in described.items():
         # A dependency on a part of an extension becomes one on the extension.
         obj.depends_on = [int(extensions.get(str(needed_id), needed_id)) for needed_id in obj.depends_on]

@@ -142,7 +142,7 @@ def _own_internal_objects(database: EmbeddedDatabase) -> None:
     the rollback. Otherwise PostgreSQL would refuse ON ALL because of them.
     """
     owner = Privileges(database.context.role_id)
-    loaded = [database.entries.table(obj.name) for obj in database.objects().values()]
+    loaded = [database.entries.table(obj.name) for obj in database.objects.by_id().values()]
     script = [
         hand_over_sql(entry, owner, False) for entry in loaded if entry and entry.name.startswith(RESERVED_PREFIX)
     ]

@@ -17,8 +17,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase, drop_keyword, may_check_domains
+from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import script_with_calls
+from nodes.postgres.catalog.scripts import drop_keyword, may_check_domains
 from nodes.postgres.loader import suspend_rules_sql
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.introspection import PgObject
@@ -142,7 +143,7 @@ def _trial_of_table(table: PgObject) -> _Trial | None:
 def _run_trial(database: EmbeddedDatabase, id: str, obj: PgObject, trial: _Trial) -> None:
     """Runs and undoes a trial. Raises NotSupported if it fails, or if the copy means something else."""
     subject = f'the {obj.kind} "{obj.short_name}"'
-    database.count_dead_entries(1)
+    database.vacuum.count_dead_entries(1)
     try:
         original, copy = _bindings(database, id, trial)
     except (BadRequest, ConstraintViolation) as error:

@@ -224,7 +224,7 @@ class Evaluation:
         }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
         refuse_other_sessions([stored.table for stored in plan.tables], plan.context)
-        database.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
+        database.vacuum.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
         database.connection.effects.clear()
         database.connection.clock_readings.clear()
         try:
@@ -467,13 +467,13 @@ class Evaluation:
         script += [effects.begin_sql(work.is_dry_run), *effects.cluster_rows_sql(plan, work.gathered.cluster_rows)]
         script += [self._random_sql(), self._bodies_sql()]
         script += [time_input.REPLACE_SQL] if self._replaces_time_input else []
-        self._database.count_dead_entries(int(self._replaces_time_input))
+        self._database.vacuum.count_dead_entries(int(self._replaces_time_input))
         # The sizes in pg_class would reveal the loaded rows. `database` is "" for a worker's ordinary database.
         if not self._database.connection.database and self._may_read_catalogs():
-            self._database.count_dead_entries(1 + len(plan.tables))
+            self._database.vacuum.count_dead_entries(1 + len(plan.tables))
             script += ["CALL txstore_hide_sizes()"]
         if estimates := effects.estimates_sql(work.gathered):
-            self._database.count_dead_entries(len(self._database.entries.by_name))
+            self._database.vacuum.count_dead_entries(len(self._database.entries.by_name))
             script += estimates
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
@@ -511,11 +511,11 @@ class Evaluation:
         database = self._database
         if not database.entries.has_code or not any(uses_name(sql, _BODY_COLUMNS) for sql in self._texts()):
             return ""
-        entries = {id: database.entry_of(id) for id, obj in database.objects().items() if obj.kind in ROUTINES}
+        entries = {id: database.entry_of(id) for id, obj in database.objects.by_id().items() if obj.kind in ROUTINES}
         bodies = {id: body for id, entry in entries.items() if entry and (body := written_body(entry.script))}
         if bodies and self._plan.runs_code:
             raise NotSupported("prosrc or routine_definition in or beside code: use pg_get_functiondef")
-        database.count_dead_entries(len(bodies))
+        database.vacuum.count_dead_entries(len(bodies))
         return "" if database.connection.database else f"CALL txstore_show_bodies({as_json(bodies)})"
 
     def _texts(self) -> list[str]:

@@ -116,7 +116,7 @@ def _compute(
     try:
         (result,) = database.connection.run("; ".join(script), [data])
     finally:
-        database.count_dead_entries(len(table.columns))
+        database.vacuum.count_dead_entries(len(table.columns))
         database.roll_back({table.sql_name: len(rows)})
     completed = loader.parse_rows(result, table, index_defs, set())
     if table.has_hidden_key:

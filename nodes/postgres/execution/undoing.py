@@ -90,7 +90,7 @@ class ScratchTable:
             database.connection.run(f"BEGIN; {clock}; {loader.suspend_rules_sql([self.table])}")
             yield
         finally:
-            database.count_dead_entries(len(self.table.columns))
+            database.vacuum.count_dead_entries(len(self.table.columns))
             database.roll_back({self.table.sql_name: len(coming)})
 
     def add(self, new_rows: Sequence[Row], index_defs: Sequence[TableDef] = ()) -> dict[Key, FetchedRow]:

@@ -27,7 +27,8 @@ import msgspec
 from nodes.graphs import closure
 from nodes.postgres.catalog.bodies import adapted_block
 from nodes.postgres.catalog.broken import naming_broken
-from nodes.postgres.catalog.database import EmbeddedDatabase, type_id
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.oids import type_id
 from nodes.postgres.catalog.rewriting import (
     date_parameters,
     mentions_keywords,
@@ -123,7 +124,7 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     `key` has the text, the style of its parameters, whether it must run in pages, its time settings and its context.
     `now_us` is the time that the literal 'now' stands for.
     """
-    sql, style, in_pages, database.times, database.context = key
+    sql, style, in_pages, database.names.times, database.context = key
     try:
         if style == ParameterStyle.SAVED_ROWS:
             plan = _plan_restore(database, sql)
@@ -137,7 +138,7 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
         _deny_if_closed(database, plan)
         return plan
     finally:
-        database.times = DEFAULT_TIMES
+        database.names.times = DEFAULT_TIMES
 
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pages: bool, now_us: int) -> Plan:
@@ -166,9 +167,9 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         plan, query = _describe_intact(database, stmt.sql, identifiers)
     refuse_physical(database, query)
     refuse_foreign_money(database, query, identifiers)
-    clock = f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
+    clock = f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.names.times)}"
     literals = time_literals(database.connection, stmt.sql, query, f"{clock}; {set_role_sql(database)}")
-    if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
+    if edits := literals + (date_parameters(stmt.sql, query, database.names.function) if plan.parameters else []):
         stmt = stmt.edited(edits)
         plan, query = describe(database, stmt.sql)
     plan.text = normalized(sql)
@@ -349,10 +350,10 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     targets = _targets(database, query)
     context = context_of_block(database, sql) if plan.kind == PlanKind.BLOCK else database.context
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
-    GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
+    GatherPlanner(gathered, database.entries, database.entry_of, database.names).write_to(targets)
     gathered.sequences = _certain_draws(database, query)
     if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not plan.is_explained:
-        scope = Scope(database, targets[0], len(plan.parameters))
+        scope = Scope(database.names, targets[0], len(plan.parameters))
         gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
         if (search := scan_of_write(query, gathered.written[0], scope)) is not None:
             plan.wanted_indexes = wanted_indexes(GatherPlan(sql, [], gathered.tables, [search], [[0]]), query)
@@ -398,7 +399,7 @@ def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableD
         return []
     if query["jointree"]["fromlist"] or query["jointree"]["quals"]:
         return []
-    ids = certain_draws([target["expr"] for target in query["targetList"] or ()], database)
+    ids = certain_draws([target["expr"] for target in query["targetList"] or ()], database.names)
     counted = [(database.entry_of(id), ids.count(id)) for id in dict.fromkeys(ids)]
     return [(without_ddl(entry), count) for entry, count in counted if entry and entry.kind == EntryKind.SEQUENCE]
 
@@ -412,7 +413,7 @@ def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
 def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
     """Returns the extensions and collations that the statement itself uses, beside those of its tables."""
     ids = {node[field] for node in tree.walk(query) for field in _AUXILIARY_FIELDS if field in node}
-    extensions = database.extensions_of(ids).values() if database.entries.implicit else ()
+    extensions = database.names.extensions_of(ids).values() if database.entries.implicit else ()
     entries = map(database.entry_of, sorted({*ids, *extensions}))
     return [entry for entry in entries if entry and entry.kind in (EntryKind.EXTENSION, EntryKind.COLLATION)]
 
@@ -448,7 +449,9 @@ def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
     styled = () if plan.times.shows_iso_dates else _WITH_DATES
     styled += ("INTERVAL",) if plan.times.interval_style else ()
     for column in plan.columns if styled else ():
-        may_hold_any = not is_built_in(column.type) and not (column.type_id and database.is_enum(str(column.type_id)))
+        may_hold_any = not is_built_in(column.type) and not (
+            column.type_id and database.names.is_enum(str(column.type_id))
+        )
         if may_hold_any or column.type.startswith(styled):
             return True
     return False
@@ -482,7 +485,7 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     Raises PostgreSQL's error, TooLarge if the tree is too large, or NotSupported.
     """
     connection = database.connection
-    connection.send(_PRINTING.format(enter_sql(database, database.times), "", "rewritten"))
+    connection.send(_PRINTING.format(enter_sql(database, database.names.times), "", "rewritten"))
     try:
         described = connection.describe(sql)
         printed = connection.trees[-1]
@@ -502,16 +505,18 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
 
 def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Plan:
     """Returns a plan that has only the types of the parameters and the columns."""
-    parameters = [database.result_type(str(described.param_type(at))) for at in range(described.nparams)]
+    parameters = [database.names.result_type(str(described.param_type(at))) for at in range(described.nparams)]
     columns = [
         Column(
-            (described.fname(at) or b"").decode(), *database.result_type(str(described.ftype(at))), described.fmod(at)
+            (described.fname(at) or b"").decode(),
+            *database.names.result_type(str(described.ftype(at))),
+            described.fmod(at),
         )
         for at in range(described.nfields)
     ]
     type_ids = {at: id for at, (_, id) in enumerate(parameters) if id}
     names = [name for name, _ in parameters]
-    return Plan(kind, "", names, columns=tuple(columns), times=database.times, type_ids=type_ids)
+    return Plan(kind, "", names, columns=tuple(columns), times=database.names.times, type_ids=type_ids)
 
 
 def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> TableDef | None:
@@ -527,7 +532,7 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
         return None
     if table is None or not changes or table.id != CATALOG_TABLE:
         with suppress(Untranslatable):
-            plan.pushdown = plan_pushdown(query, table, database.entries, database, len(plan.parameters))
+            plan.pushdown = plan_pushdown(query, table, database.entries, database.names, len(plan.parameters))
     if plan.pushdown is not None and table is not None and _index_may_refuse(database, plan, table, query):
         plan.pushdown = None
     if plan.pushdown is not None and table is not None:
@@ -587,7 +592,7 @@ def _searches_of_pushdown(
     if not is_search or pushdown.route.depth == len(pushdown.table.primary_key):
         return None
     searches = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
-    planner = GatherPlanner(searches, database.entries, database.entry_of, database)
+    planner = GatherPlanner(searches, database.entries, database.entry_of, database.names)
     try:
         planner.read(_generic_plan(database, sql, loaded), loaded, in_pages=False)
     except BadRequest, NotSupported, TooLarge:  # the shards can run it all the same
@@ -616,7 +621,7 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
 def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
     """Has PostgreSQL plan the text after running `ddl`, rolls back, and returns the plan's tree."""
     connection = database.connection
-    connection.send(_PRINTING.format(ddl + enter_sql(database, database.times), _PLAIN_PLAN, "plan"))
+    connection.send(_PRINTING.format(ddl + enter_sql(database, database.names.times), _PLAIN_PLAN, "plan"))
     try:
         connection.run(_EXPLAIN + sql)
         statement: Node = tree.parse(connection.trees[-1])
@@ -633,8 +638,8 @@ def _plan_gathered(
     """
     statement = _generic_plan(database, sql, loaded)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
-    planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
-    called = {database.function(node["funcid"]) for node in tree.walk(statement) if node[""] == "FUNCEXPR"}
+    planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database.names)
+    called = {database.names.function(node["funcid"]) for node in tree.walk(statement) if node[""] == "FUNCEXPR"}
     gather_plan.notifies = "pg_notify" in called
     gather_plan.reads_estimates = _reads_estimates(database, sql, statement)
     gather_plan.has_effects = gather_plan.reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called))
@@ -687,7 +692,7 @@ def _bind_in_advance(
     """Sets `gathered.bound_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise it leaves that
     None, or raises Untranslatable. `table` is the first one of the query.
     """
-    planner = BoundPlanner(query, gathered, database.entry_of, database)
+    planner = BoundPlanner(query, gathered, database.entry_of, database.names)
     entries = database.entries
     refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
     # Only PostgreSQL gives the error for a materialized view without data.
@@ -730,7 +735,7 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
     checked = [entry for entry in entries.by_name.values() if any(check.name in identifiers for check in entry.checks)]
     checked_names = {entry.short_name or entry.name for entry in checked if not entry.job_id}
     database.load(database.referenced(identifiers | checked_names))
-    database.connection.send(f"BEGIN; {enter_sql(database, database.times)}")
+    database.connection.send(f"BEGIN; {enter_sql(database, database.names.times)}")
     try:
         database.connection.run(stmt.sql)
     finally:
@@ -791,11 +796,11 @@ def _refuse_named_sizes(database: EmbeddedDatabase, query: Node, runs_code: bool
     Code that lists tables passes a column as the argument. That is allowed, and gives NULL.
     """
     for node in tree.walk(query) if runs_code or database.context.refilled else ():
-        is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
+        is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.names.function(node["funcid"]))
         if is_size and all(argument[""] != "VAR" for argument in tree.walk(node["args"])):
             raise NotSupported(
-                f"{database.function(node['funcid'])} in a materialized view, or in a statement that runs a function or"
-                " a trigger of a user: read it in a plain query"
+                f"{database.names.function(node['funcid'])} in a materialized view, or in a statement that runs a"
+                " function or a trigger of a user: read it in a plain query"
             )
 
 

@@ -41,7 +41,7 @@ def _form(node: Node) -> str:
 
 def _fits_exactly(database: EmbeddedDatabase, call: Node, text: bytes) -> bool:
     function = call.get("funcid") or call.get("aggfnoid") or call.get("winfnoid")
-    if function is None or database.is_polymorphic(function):
+    if function is None or database.names.is_polymorphic(function):
         return False
     return all(_has_own_type(argument, text) for argument in call["args"] or ())
 

@@ -118,7 +118,7 @@ def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: Tabl
 def _writes(database: EmbeddedDatabase, node: Node) -> bool:
     """Returns whether a node of the tree writes or locks rows, or changes a sequence."""
     if node[""] == "FUNCEXPR":
-        return database.function(node["funcid"]) in _SEQUENCE_PRIVILEGES
+        return database.names.function(node["funcid"]) in _SEQUENCE_PRIVILEGES
     return node[""] == "QUERY" and (node["resultRelation"] != "0" or bool(node["rowMarks"]))
 
 
@@ -128,7 +128,7 @@ def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
     """
     # These are the calls whose first argument is a constant. The first four bytes of a regclass are the object id.
     calls = [node for node in tree.walk(statement) if node[""] == "FUNCEXPR" and "datum" in (node["args"] or [{}])[0]]
-    for function, datum in {(database.function(call["funcid"]), call["args"][0]["datum"][:4]) for call in calls}:
+    for function, datum in {(database.names.function(call["funcid"]), call["args"][0]["datum"][:4]) for call in calls}:
         id = int.from_bytes(datum, "little")
         needed = _SEQUENCE_PRIVILEGES.get(function)
         held = f"has_sequence_privilege({database.context.role_id}, oid, '{needed}')"

@@ -155,7 +155,7 @@ class _FieldSearch:
         outputs = self._database.connection.rows(_OUTPUTS.format(int(id)))
         if len(outputs) < 2 or any(kind == "p" for _, kind in outputs):  # a pseudo-type depends on the call
             raise _UnknownFields
-        return tuple([Column("", *self._database.result_type(type_id)) for type_id, _ in outputs])
+        return tuple([Column("", *self._database.names.result_type(type_id)) for type_id, _ in outputs])
 
     def _described(self, scopes: Scopes, expressions: list[Node], depth: int) -> Fields:
         """Returns the fields of a record that consists of these expressions."""
@@ -182,10 +182,10 @@ class _FieldSearch:
                 raise _UnknownFields
             return f"{name.removesuffix('[]')}[]", 0
         if node[""] in (*_BOOLEAN_NODES, "SUBLINK"):
-            return self._database.result_type(_BOOLEAN_ID)
+            return self._database.names.result_type(_BOOLEAN_ID)
         for name in _TYPE_FIELDS:
             if name in node:
-                return self._database.result_type(node[name])
+                return self._database.names.result_type(node[name])
         raise _UnknownFields
 
 

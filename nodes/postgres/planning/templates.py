@@ -110,7 +110,7 @@ def _arrays_for_lists(database: EmbeddedDatabase, original: Node, changed: Node)
         arrays.append(array)
         return (
             NATIVE_ARRAYS.get(int(array.get("consttype", 0))) in LISTED_TYPES
-            and all(database.operator(node["opno"]) == "=" and node["useOr"] == "true" for node in (old, new))
+            and all(database.names.operator(node["opno"]) == "=" and node["useOr"] == "true" for node in (old, new))
             and old["inputcollid"] == new["inputcollid"]
             and _is_same_tree(old["args"][0], operand, compare_list)
         )
@@ -144,11 +144,11 @@ def _template_of(
 
 
 def _typed_tree(database: EmbeddedDatabase, key: PlanKey, sql: str) -> Node:
-    database.times = key[3]
+    database.names.times = key[3]
     try:
         return describe(database, sql)[1]
     finally:
-        database.times = DEFAULT_TIMES
+        database.names.times = DEFAULT_TIMES
 
 
 # -- rules 1 and 2
@@ -233,7 +233,7 @@ class _CandidateFinder:
         argument: Node | None = node["arg"] if node[""] in ("RELABELTYPE", "ARRAYCOERCEEXPR") else None
         if node[""] == "FUNCEXPR" and node["args"]:
             is_cast = node["funcformat"] in (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
-            if is_cast or self._database.function(node["funcid"]) in ("lower", "upper"):
+            if is_cast or self._database.names.function(node["funcid"]) in ("lower", "upper"):
                 argument = node["args"][0]
         return argument
 
@@ -241,7 +241,9 @@ class _CandidateFinder:
         """Returns the arguments of a call of unnest. Django's `bulk_create` and `add` send each column as such an
         array.
         """
-        return call["args"] if call[""] == "FUNCEXPR" and self._database.function(call["funcid"]) == "unnest" else []
+        return (
+            call["args"] if call[""] == "FUNCEXPR" and self._database.names.function(call["funcid"]) == "unnest" else []
+        )
 
     def _operands(self, node: Node, query: Node) -> list[Node]:
         """Returns the operands of an operator, or the result of a WHEN, unless the definition of an index may have to
@@ -251,7 +253,7 @@ class _CandidateFinder:
             return [node["result"]] if self._is_free(node["expr"], query, self._definitions) else []
         if node[""] not in ("OPEXPR", "SCALARARRAYOPEXPR") or len(node["args"]) != 2:
             return []
-        is_comparison = self._database.operator(node["opno"]) in COMPARISONS
+        is_comparison = self._database.names.operator(node["opno"]) in COMPARISONS
         if not self._is_free(node, query, self._predicates if is_comparison else self._definitions):
             return []
         left, right = node["args"]
@@ -272,7 +274,7 @@ class _CandidateFinder:
         return bool(inputs) and not any(self._is_in(part, query, indexed) for part in inputs if part[""] == "VAR")
 
     def _is_clock(self, node: Node) -> bool:
-        return node[""] == "FUNCEXPR" and self._database.function(node["funcid"]) in CLOCK_POSITIONS
+        return node[""] == "FUNCEXPR" and self._database.names.function(node["funcid"]) in CLOCK_POSITIONS
 
     def _is_in(self, variable: Node, query: Node, indexed: dict[str, str]) -> bool:
         """Returns whether the column that `variable` reads may occur in the SQL that `indexed` has for its table."""
@@ -303,7 +305,7 @@ def _assigned(node: Node) -> list[Node]:
 
 def _translated(database: EmbeddedDatabase, candidate: _Candidate, number: int) -> TypedExpr:
     """Returns the candidate's expression over the parameter with this number. Raises Untranslatable."""
-    scope = Scope(database, None, -1)
+    scope = Scope(database.names, None, -1)
     parameter = TypedExpr(candidate.type.removesuffix("[]"), f"?{number}")
     scope.override = lambda node: parameter if node is candidate.node else None
     translated = scope.element_of(candidate.expression, scope.translate)
@@ -334,11 +336,11 @@ def _with_parameters(
 
     if not _is_same_tree(query, _typed_tree(database, key, sql), compare_parameter):
         return None
-    database.literals = list(numbers.values())
+    database.names.literals = list(numbers.values())
     try:
         plan = analyse(database, (sql, ParameterStyle.NUMBERED, *key[2:]))
     finally:
-        database.literals = []
+        database.names.literals = []
     casts = [_translated(database, candidate, numbers[candidate.literal] - before) for candidate in candidates]
     plan.template = Template(list(types), shard_sql(", ".join([cast.sql for cast in casts if cast.may_fail])))
     return plan if plan.parameters[before:] == list(types.values()) else None

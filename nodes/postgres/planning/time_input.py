@@ -64,9 +64,9 @@ def _converted_types(database: EmbeddedDatabase, node: Node) -> list[str]:
         return [node["returning"]["typid"]]
     if node[""] == "TABLEFUNC":
         return list(map(str, tree.numbers(node["coltypes"])))
-    if node[""] == "FUNCEXPR" and _CONVERTS.fullmatch(database.function(node["funcid"])):
+    if node[""] == "FUNCEXPR" and _CONVERTS.fullmatch(database.names.function(node["funcid"])):
         return [node["funcresulttype"]]
-    if node[""] == "FUNCEXPR" and database.function(node["funcid"]).startswith("pg_input_"):
+    if node[""] == "FUNCEXPR" and database.names.function(node["funcid"]).startswith("pg_input_"):
         return [_RECORD]  # the CHECK of a domain may compare the time with the clock
     if node[""] == "COERCEVIAIO" and not _is_own_cast(database, node):
         return [node["resulttype"]]
@@ -79,4 +79,4 @@ def _is_own_cast(database: EmbeddedDatabase, cast: Node) -> bool:
     if source[""] == "CONST":
         return bool(source["consttype"] == _TEXT) and cast["resulttype"] in TIME_TYPES
     result = source["args"][0]["result"] if source[""] == "CASEEXPR" else source
-    return result[""] == "FUNCEXPR" and database.function(result["funcid"]) == "txstore_write_out_built_in"
+    return result[""] == "FUNCEXPR" and database.names.function(result["funcid"]) == "txstore_write_out_built_in"

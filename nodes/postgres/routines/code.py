@@ -33,8 +33,9 @@ from msgspec.structs import replace
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.bodies import is_recorded
-from nodes.postgres.catalog.database import MAX_DEAD_ROWS, EmbeddedDatabase
+from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import as_json
+from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
@@ -222,7 +223,7 @@ def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Fo
     catalog = database.entries
     plan = work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
-    planner = NestedPlanner(plan, catalog, database.entry_of, database)
+    planner = NestedPlanner(plan, catalog, database.entry_of, database.names)
     planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == EntryKind.TABLE])
     drawn = [
         without_ddl(entry)
@@ -263,7 +264,7 @@ class _Run(Evaluation):
         database.connection.watch()
         database.recompile()
         self._recorder = Recorder(database.connection.clock_readings)
-        self._missing_functions = database.missing_functions  # its query must not get the client's search path
+        self._missing_functions = database.names.missing_functions  # its query must not get the client's search path
         outcome.result = self.run()
         outcome.notices = self._recorder.notices
         outcome.seq_starts = self._work.seq_states
@@ -328,7 +329,7 @@ class _Run(Evaluation):
         self._guard = withholding.Guard(database, usable, self._with_rows, has_own_code, bool(written))
         database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
         self._refuse_broken_parts()
-        self._ids = {obj.name: id for id, obj in database.objects().items()}
+        self._ids = {obj.name: id for id, obj in database.objects.by_id().items()}
         self._deferred, self._immediate = self._constraint_triggers()
         indexes = [index for at in self._plan.written for index in self._plan.tables[at].indexes if not index.job_id]
         for index in indexes:
@@ -380,7 +381,7 @@ class _Run(Evaluation):
             script.append(f"CALL txstore_make_immediate({_ids(immediate)})")
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
             script.append(f"CALL txstore_probe({_ids(probed)}, {discovery.lock_errors is not None})")
-            self._database.count_dead_entries(len(probed))
+            self._database.vacuum.count_dead_entries(len(probed))
         script.append("DISCARD PLANS")  # code that has run while the rows were loaded must pass its checks again
         return "; ".join([*script, super()._session_sql()])
 
@@ -486,7 +487,7 @@ class _Run(Evaluation):
             if not discovery.passes_all_writes(name)
         }
         if names:
-            database.count_dead_entries(len(closing) + 2 * len(writes) + 10 * len(gates))
+            database.vacuum.count_dead_entries(len(closing) + 2 * len(writes) + 10 * len(gates))
             ((ids,),) = self._aside(f"CALL txstore_close_tables({as_json(closing)}, {as_json(writes)}, NULL)")
             guard.closed_ids = ids.split()
 
@@ -586,7 +587,7 @@ class _Run(Evaluation):
         if sum(map(len, recorder.events)) > MAX_EVENT_BYTES:
             raise TooLarge(f"a statement defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows: split it")
         for id, role, old, new in map(msgspec.json.decode, recorder.events):
-            trigger = database.objects()[id]
+            trigger = database.objects.by_id()[id]
             self._outcome.events.append(TriggerEvent(trigger.name, trigger.table, role, old, new))
 
     def _roll_back(self, filled: dict[str, int]) -> None:
@@ -601,7 +602,7 @@ class _Run(Evaluation):
         for at in self._plan.written:
             count = [table for table, _ in versions or ()].count(str(at))
             filled[self._plan.tables[at].table.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
-        self._database.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
+        self._database.vacuum.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
         if self._recorder.changes_schema:
             self._database.forget_types()
         super()._roll_back(filled)
@@ -637,7 +638,7 @@ class _Dependencies:
         self._plan = outcome.plan
         self._discovery = outcome.discovery
         self._code = code
-        self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database)
+        self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database.names)
         scripts = [self._plan.sql, *[routine.script for routine in code]]
         self._catches = any(routines.may_catch_violations(database.entries, script) for script in scripts)
         self._refusal: StoreError | None = None
@@ -878,7 +879,7 @@ class _Dependencies:
             for id in locked_ids
             if (entry := database.entry_of(id)) and entry.kind == EntryKind.SEQUENCE
         ]
-        samples = any(database.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
+        samples = any(database.names.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
         sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
         used = [
             sequence

@@ -283,4 +283,4 @@ def _is_given(database: EmbeddedDatabase, query: Node, value: Node) -> bool:
 def _is_new_key(database: EmbeddedDatabase, value: Node) -> bool:
     if value[""] != "FUNCEXPR":
         return bool(value[""] == "NEXTVALUEEXPR")
-    return not database.entry_of(value["funcid"]) and bool(_NEW_KEY.fullmatch(database.function(value["funcid"])))
+    return not database.entry_of(value["funcid"]) and bool(_NEW_KEY.fullmatch(database.names.function(value["funcid"])))
