@@ -14,6 +14,7 @@ from functools import lru_cache
 import msgspec
 
 from nodes.pgwire import encodings, tuning
+from nodes.pgwire.durations import format_ms, parse_ms
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.tuning import BOOLEANS, Validator, boolean, one_of
 from txstore.errors import NotSupported, StoreError, TooLarge
@@ -63,8 +64,6 @@ REPORTED = (
     "session_authorization", "standard_conforming_strings", "TimeZone",
 )  # fmt: skip
 
-# `_timeout` relies on the order, from the largest unit to the smallest.
-_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
 # A custom setting has a dot in its name, and a prefix that belongs neither to txstore nor to an extension.
 _CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain|pg_trgm|pgcrypto)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
@@ -98,19 +97,11 @@ def is_on(name: str, text: str) -> bool:
     return boolean(text) == "on"
 
 
-@lru_cache(maxsize=100)
-def _milliseconds(text: str) -> int:
-    """Reads a duration such as "1.5s". Without a unit, it is in milliseconds."""
-    if (match := re.fullmatch(r" *(\d{1,10}(?:\.\d*)?|\.\d+) *([a-z]*) *", text, re.ASCII)) is None:
-        raise ValueError(text)
-    return round(float(match[1]) * _UNITS_MS[match[2]])
-
-
 def _timeout(text: str) -> str:
-    """Validates a timeout, and returns it in the largest unit that divides it, as PostgreSQL shows it."""
-    if (ms := _milliseconds(text)) > MAX_DURATION_MS:
+    """Validates a timeout, and returns it as PostgreSQL shows it."""
+    if (ms := parse_ms(text)) > MAX_DURATION_MS:
         raise ValueError(text)
-    return next(f"{int(ms // size)}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
+    return format_ms(ms)
 
 
 def _float_digits(text: str) -> str:
@@ -215,7 +206,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     READ_ONLY: ("off", boolean),
     AS_OF: ("", str),
     SHARD: ("", str),
-    STALENESS: ("0", lambda text: str(min(_milliseconds(text), MAX_STALENESS_MS))),
+    STALENESS: ("0", lambda text: str(min(parse_ms(text), MAX_STALENESS_MS))),
     IDEMPOTENCY_KEY: ("", _idempotency_key),
 }
 _DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
@@ -282,13 +273,13 @@ class SessionSettings:
         self.reads_all_latest = not (self.reads_past or self[SHARD])
         # Sessions with the same scope share their known statements (nodes/gateway/sessions/short_path.py).
         self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))
-        self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
+        self.timeouts_ms = {name: parse_ms(self[name]) for name in _TIMEOUTS}
         self.has_timeouts = any(self.timeouts_ms.values())
         self._compute_timeouts()
 
     def _compute_timeouts(self) -> None:
         """Computes the three attributes that follow from `statement_timeout`."""
-        timeout_ms = _milliseconds(self["statement_timeout"])
+        timeout_ms = parse_ms(self["statement_timeout"])
         is_explicit = "statement_timeout" in self._values
         self.statement_timeout_ms = timeout_ms if is_explicit else 0
         if self._is_default_timeout_lifted and not is_explicit:

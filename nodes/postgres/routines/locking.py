@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 
 import msgspec
 
+from nodes.pgwire.durations import parse_ms
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.routines import head_of
 from nodes.sql.schema import TableDef
@@ -30,8 +32,6 @@ _SHARD_MODES = {
     "access exclusive": LockMode.X,
 }
 _TIMEOUT_CLAUSE = re.compile(r"^ SET lock_timeout TO '(.*)'$", re.M)
-_DURATION = re.compile(r"\s*(\d*\.?\d+)\s*(us|ms|s|min|h|d|)\s*")
-_UNIT_MS = {"us": 0.001, "": 1, "ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 
 
 class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
@@ -62,5 +62,8 @@ def lock_timeout_ms(routines: Iterable[TableDef], assigned: Iterable[str]) -> in
     """
     heads = [head_of(routine.script) for routine in routines]
     values = [*assigned, *[value for head in heads for value in _TIMEOUT_CLAUSE.findall(head)]]
-    durations = [round(float(match[1]) * _UNIT_MS[match[2]]) for match in map(_DURATION.fullmatch, values) if match]
+    durations = []
+    for value in values:
+        with suppress(ValueError):  # a run that has failed may have assigned any text
+            durations.append(parse_ms(value))
     return min(filter(None, durations), default=0)
