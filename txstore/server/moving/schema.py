@@ -12,11 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from psycopg.sql import Identifier
-
 from txstore.client import Cluster
 from txstore.errors import NotSupported, StoreError, TxnOutcome
 from txstore.protocol import lexer
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Statement
 from txstore.server.moving.access import TIMEOUT_S, Access, closed_creation, find_database, mover_statement, submit
 from txstore.server.moving.errors import MoveError
@@ -62,17 +61,17 @@ class SourceDatabase(NamedTuple):
 
     def statements(self, database: str, name_of: RoleNames) -> list[str]:
         """Returns the statements that give these properties to a database of the store."""
-        target = f"DATABASE {_quoted(database)}"
-        statements = [f"ALTER {target} OWNER TO {_quoted(owner)}"] if (owner := name_of(self.owner)) else []
+        target = f"DATABASE {quote(database)}"
+        statements = [f"ALTER {target} OWNER TO {quote(owner)}"] if (owner := name_of(self.owner)) else []
         if self.comment:
-            statements.append(f"COMMENT ON {target} IS {_literal(self.comment)}")
+            statements.append(f"COMMENT ON {target} IS {quote_literal(self.comment)}")
         if self.grants is not None:
             statements.append(f"REVOKE ALL ON {target} FROM PUBLIC")
         for source_name, is_grantable, privileges in self.grants or []:
             # To the store, the quoted name "public" means PUBLIC too.
             if grantee := name_of(source_name) if source_name else "public":
                 option = " WITH GRANT OPTION" if is_grantable else ""
-                statements.append(f"GRANT {privileges} ON {target} TO {_quoted(grantee)}{option}")
+                statements.append(f"GRANT {privileges} ON {target} TO {quote(grantee)}{option}")
         return statements
 
 
@@ -139,7 +138,7 @@ def copy_schema(
 
 def drop_database(cluster: Cluster, database: str, guard: Statement | None = None) -> None:
     """Drops the database if a move has created it and it is CLOSED. Any other one stays, because it may be in use."""
-    doomed = _quoted(f"txstore_dropped_{hashlib.sha256(database.encode()).hexdigest()[:16]}")
+    doomed = quote(f"txstore_dropped_{hashlib.sha256(database.encode()).hexdigest()[:16]}")
     drop = mover_statement(DEFAULT_DATABASE, f"DROP DATABASE IF EXISTS {doomed}")
     submit(cluster, [drop])  # an earlier call may have been killed after its RENAME
     existing = find_database(cluster, database)
@@ -148,7 +147,7 @@ def drop_database(cluster: Cluster, database: str, guard: Statement | None = Non
     with cluster.transaction(TIMEOUT_S) as txn:
         if guard is not None:
             txn.submit([guard])
-        txn.submit([mover_statement(DEFAULT_DATABASE, f"ALTER DATABASE {_quoted(database)} RENAME TO {doomed}")])
+        txn.submit([mover_statement(DEFAULT_DATABASE, f"ALTER DATABASE {quote(database)} RENAME TO {doomed}")])
     submit(cluster, [drop])
 
 
@@ -350,14 +349,5 @@ def _with_role_names(sql: str, name_of: RoleNames) -> str | None:
             name = name_of(lexer.name(token.text))
             if name is None:
                 return None
-            sql = sql[: token.start] + _quoted(name) + sql[token.end :]
+            sql = sql[: token.start] + quote(name) + sql[token.end :]
     return sql
-
-
-def _quoted(name: str) -> str:
-    return Identifier(name).as_string()
-
-
-def _literal(text: str) -> str:
-    """Returns a plain string constant. The statements about databases do not take psycopg's form with escapes."""
-    return "'" + text.replace("'", "''") + "'"

@@ -15,6 +15,7 @@ from nodes.pgwire.tuning import BOOLEANS
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.database_commands import schemas_in, setting_clause, setting_text
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import LOCALE_SETTINGS
 from txstore.protocol.roles import FIRST_USER
 from txstore.server.models import RoleOptions
@@ -128,8 +129,8 @@ class SettingsPlan:
     @property
     def options(self) -> str:
         """Returns the options of CREATE DATABASE."""
-        constants = {option: value.replace("'", "''") for option, value in self._source.locale.items()}
-        return " ".join(["TEMPLATE template0", *(f"{option} '{value}'" for option, value in constants.items())])
+        options = [f"{option} {quote_literal(value)}" for option, value in self._source.locale.items()]
+        return " ".join(["TEMPLATE template0", *options])
 
     def assignments(self) -> list[tuple[str, str, str]]:
         """Returns each setting that differs from the store's default, as its role or "", its name and its value."""
