@@ -59,7 +59,6 @@ nav:
       - Build an application:
           - how-to/connecting.md
           - how-to/django.md
-          - how-to/databases.md
           - how-to/loading.md
           - how-to/moving.md
           - how-to/large-tables.md

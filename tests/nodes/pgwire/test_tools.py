@@ -80,7 +80,8 @@ def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServe
 
 
 def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
-    script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/connecting.md", "sql"))
+    *blocks, _ = examples(ROOT / "docs" / "how-to/connecting.md", "sql")  # the next test runs the one on databases
+    script = "".join(code for code, _ in blocks)
     output = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=f"{script}TABLE wallets")
     assert {"committed", "1|89", "2|111"} <= set(output.splitlines())
 
@@ -88,7 +89,7 @@ def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
 @pytest.mark.long
 def test_a_database_is_created_listed_dumped_and_dropped(server: SqlServer) -> None:
     env = server.environment()
-    (guide,) = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/how-to/databases.md").read_text(), re.S)
+    guide, _ = examples(ROOT / "docs" / "how-to/connecting.md", "sql")[-1]
     run("psql", "-v", "ON_ERROR_STOP=1", env=env, stdin=guide)
     run("createdb", "moved", "its comment", env=env)
     script = "CREATE SCHEMA s; SET search_path = s; CREATE TABLE t (id serial); COPY t FROM STDIN;\n7\n\\.\n"
