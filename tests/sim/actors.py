@@ -29,7 +29,7 @@ class ActorRunner:
         cluster = self.simulation.cluster
         try:
             for sql in schema:
-                simulation._until_committed([("schema", [sql])])
+                simulation.until_committed([("schema", [sql])])
             faults = FaultInjector(cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
             simulation.growth.plan(FAULT_PHASE)
             for actor in actors:

@@ -173,7 +173,7 @@ class Client:
 
     def rows(self, sql: str, *params: Any, **options: Any) -> Any:
         """Returns the rows of a statement, or the code of its error."""
-        self._run(self.request(sql, *params, **options))
+        self.call(self.request(sql, *params, **options))
         return self.response.info.code if isinstance(self.response, StoreError) else self.response.results[0].rows
 
     def rounds(self, sql: str, *params: Any, **options: Any) -> float:
@@ -189,11 +189,11 @@ class Client:
         return [begin, *[self.rounds_of(partial(interactive.handle, each)) for each in calls]]
 
     def rounds_of(self, call: Call) -> float:
-        duration = self._run(call)
+        duration = self.call(call)
         assert not isinstance(self.response, StoreError), self.response
         return duration / (2 * HOP)
 
-    def _run(self, call: Call) -> int:
+    def call(self, call: Call) -> int:
         """The cluster runs on afterwards, so that the next call does not meet this one's locks."""
         timeline = self.cluster.timeline
         ends = list[Any]()

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 from nodes.replicas.driver import Driver
 from tests.sim.env.timeline import MS, SECOND
@@ -48,6 +51,31 @@ def run(simulation: Simulation, *arguments: Any) -> Any:
 def wait_for_response(simulation: Simulation, operation: Operation) -> Any:
     until(simulation, lambda: operation.response)
     return operation.response
+
+
+@contextmanager
+def held_work(driver: Driver, matches: Callable[[Any, Any], Any]) -> Iterator[list[Any]]:
+    """Holds back the first result of a worker for which `matches(work, result)`, and delivers it after the block.
+
+    The list that it yields gets an item as soon as the result is held.
+    """
+    held = list[Callable[[], None]]()
+    start = driver.env.work
+
+    def start_watched(store: Any, work: Any, user: int, timeout_ms: int, callback: Any) -> Any:
+        def on_result(result: Any, error: StoreError | None) -> None:
+            if not held and error is None and matches(work, result):
+                held.append(partial(callback, result, None))
+            else:
+                callback(result, error)
+
+        return start(store, work, user, timeout_ms, on_result)
+
+    with patch.object(driver.env, "work", start_watched):
+        yield held
+    (deliver,) = held
+    deliver()
+    driver.wake()
 
 
 def staged(driver: Driver) -> list[str]:

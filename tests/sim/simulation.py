@@ -123,7 +123,7 @@ class Simulation:
             self.cluster, self.schedule, self.profile, self._submit_for_fault, plan_stale, begin_reader
         )
         within = int(self.rng.uniform(2, 9) * SECOND)
-        self._plan_traffic(self.rng.randint(20, 60), within)
+        self.plan_traffic(self.rng.randint(20, 60), within)
         self.idempotency.plan(self.rng.randint(0, 16), within)
         self.lists.plan(self.rng.randint(8, 20), within)
         self.sessions.plan(12, within)
@@ -133,7 +133,7 @@ class Simulation:
         if self.profile == "members":
             self.replacement.plan()
         self.growth.plan(within, faults, self._begin_long_work)
-        self._run(FAULT_PHASE)
+        self.advance(FAULT_PHASE)
         faults.stop()
         self.sessions.is_healed = True
         self.schedule.begin("peace")  # the label seeds the healed phase, so mutant_seeds.json depends on it
@@ -142,7 +142,7 @@ class Simulation:
         self.sessions.fence_one()
         self.readers.check_fences()
         if self.cluster.constants.rebalance_after_ms <= 1_000:  # longer delays would take too long
-            self._wait_until(lambda: quiescence.misplaced_leader(self.cluster.drivers()))
+            self.wait_until(lambda: quiescence.misplaced_leader(self.cluster.drivers()))
         if self.profile == "late":
             self.schedule.begin("rest")
             self.rng.choice((expiry.light_traffic, expiry.idle))(self)
@@ -150,11 +150,11 @@ class Simulation:
         self.schedule.begin("end")
         self.lists.read_final_state()
         self.shop.read_final_state()
-        self.snapshots.check_at_end(self._run)
+        self.snapshots.check_at_end(self.advance)
         self.wait_for_quiescence()
         self.check_history()
 
-    def _run(self, duration: int) -> None:
+    def advance(self, duration: int) -> None:
         self.cluster.run(duration)
         self.monitor.poll(self.cluster.drivers(), self.cluster.lost())
 
@@ -162,15 +162,15 @@ class Simulation:
 
     def set_up(self) -> None:
         for sql in SCHEMA:
-            self._until_committed([("schema", [sql])])
-        self._until_committed([("open", list(range(ACCOUNTS)))])
+            self.until_committed([("schema", [sql])])
+        self.until_committed([("open", list(range(ACCOUNTS)))])
         self.lists.set_up()
         for name in DDL_TABLES:
-            self._until_committed([("create", [name])])
-            self._until_committed([("put", [name, key, key % 3]) for key in range(1, DDL_KEYS // 2)])
+            self.until_committed([("create", [name])])
+            self.until_committed([("put", [name, key, key % 3]) for key in range(1, DDL_KEYS // 2)])
         self.setup_ts = self.max_acknowledged_ts
 
-    def _until_committed(self, steps: Steps, node: int = 0, key: str = "") -> None:
+    def until_committed(self, steps: Steps, node: int = 0, key: str = "") -> None:
         operation = self._until_answered(steps, node, key)
         require(
             isinstance(operation.response, Reply), "8 progress", f"a request without faults got {operation.response!r}"
@@ -179,12 +179,12 @@ class Simulation:
     def _until_answered(self, steps: Steps, node: int, key: str) -> Operation:
         operation = self.submit(steps, node or self.rng.choice(self.cluster.members()), timeout_ms=8_000, key=key)
         for _ in range(200):
-            self._run(50 * MS)
+            self.advance(50 * MS)
             if operation.response is not None:
                 break
         return operation
 
-    def _plan_traffic(self, count: int, within: int) -> None:
+    def plan_traffic(self, count: int, within: int) -> None:
         """Plans most requests in bursts, so that their locks conflict."""
         bursts = [self.rng.randint(0, within) for _ in range(self.rng.randint(3, 8))]
         for _ in range(count):
@@ -310,12 +310,12 @@ class Simulation:
 
     def check_progress(self) -> None:
         self.growth.settle()
-        self._wait_until(self.replacement.pending_reason)
+        self.wait_until(self.replacement.pending_reason)
         self.wait_for_quiescence()
         members = self.cluster.members()
         for node in members:
-            self._until_committed([("add", [a, 1]) for a in range(ACCOUNTS)])
-            self._until_committed([("sum", [])])
+            self.until_committed([("add", [a, 1]) for a in range(ACCOUNTS)])
+            self.until_committed([("sum", [])])
             for operation in self.operations:
                 is_assigned = members[operation.number % len(members)] == node
                 if is_assigned and operation.txns and not isinstance(operation.response, Reply):
@@ -332,14 +332,14 @@ class Simulation:
 
     def wait_for_quiescence(self) -> None:
         targets = self._chosen_slots()
-        self._wait_until(lambda: quiescence.unsettled(self.cluster.drivers(), targets))
+        self.wait_until(lambda: quiescence.unsettled(self.cluster.drivers(), targets))
 
-    def _wait_until(self, pending_reason: Callable[[], str], step: int = SECOND // 4) -> None:
+    def wait_until(self, pending_reason: Callable[[], str], step: int = SECOND // 4) -> None:
         """Runs until `pending_reason` returns "", for at most PROGRESS_WITHIN seconds."""
         waited = 0.0
         while reason := pending_reason():
             require(waited < PROGRESS_WITHIN, "8 progress", f"after {waited} s: {reason}")
-            self._run(step)
+            self.advance(step)
             waited += step / SECOND
 
     def _resolve_status(self, operation: Operation, node: int) -> None:
@@ -354,7 +354,7 @@ class Simulation:
                 responses = self.look_up_status(operation.txns[-1], False, node)
             return "" if responses else "a status request has no answer"
 
-        self._wait_until(pending_reason, 20 * MS)
+        self.wait_until(pending_reason, 20 * MS)
         require(isinstance(responses[0], TxnStatus), "8 progress", f"no status after the faults: {responses}")
 
     def _chosen_slots(self) -> dict[str, int]:

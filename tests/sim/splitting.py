@@ -36,7 +36,7 @@ def begin(client: Client, *statements: str) -> str:
 
 def call(client: Client, id: str, op: int, *statements: str) -> Any:
     request = TxnRequest(0, id, op, 0, [Statement(sql) for sql in statements])
-    client._run(partial(client.driver.gateway.interactive.handle, request))
+    client.call(partial(client.driver.gateway.interactive.handle, request))
     return client.response
 
 

@@ -7,14 +7,24 @@ from typing import Any
 
 from nodes.messages import request_codec
 from nodes.pgwire.messages import MessageReader
+from nodes.replicas.driver import Driver
 from tests.nodes.pgwire.raw import query
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, LockstepCluster
 from txstore.protocol import relay
 from txstore.protocol.messages import RelayRequest
+from txstore.protocol.workload import StatisticsPeriod
 
 ACCOUNT = relay.Account(USER, "app", "app", may_read=True, may_write=True, may_hold_locks=True)
 _pids = itertools.count(1)
+
+
+def reported_periods(driver: Driver) -> list[StatisticsPeriod]:
+    """Returns all periods of statistics that the node's workload report has, oldest first."""
+    periods = list[StatisticsPeriod]()
+    while page := driver.gateway.statistics.periods(periods[-1].number if periods else 0, driver.now):
+        periods += page
+    return periods
 
 
 class SimServer:

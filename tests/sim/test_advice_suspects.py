@@ -11,8 +11,9 @@ import pytest
 from nodes.gateway.statistics.collector import PERIOD_TICKS
 from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
 from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
+from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep, roles_sql
-from tests.sim.sql_sessions import SimServer, SimSession
+from tests.sim.sql_sessions import SimServer, SimSession, reported_periods
 from txstore.protocol.workload import LoopCounts, StatisticsPeriod
 
 ROWS = 1_200
@@ -63,7 +64,7 @@ def period_of(session: SimSession, *statements: str) -> StatisticsPeriod:
         for sql in statements:
             session.run(sql)
     statistics.tick(PERIOD_TICKS)
-    return statistics._closed[-1][1]
+    return reported_periods(session.server.driver)[-1]
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_a_scan_of_a_cached_table_counts_all_its_rows(result: str) -> None:
         cache = session.server.driver.gateway.table_cache
         sql = f"SELECT {result} FROM events WHERE kind = 7"
         period_of(session, sql, "SELECT sum(at) FROM events", "SELECT sum(kind) FROM events")
-        cluster.run_until(lambda: any(copy.ts for copy in cache._copies.values()))
+        cluster.run_until(lambda: cached_tables(session.server.driver))
         with patch.object(cache, "read", wraps=cache.read) as read:
             period = period_of(session, *[sql] * 3)
         assert read.called
@@ -162,8 +163,10 @@ def test_a_loop_ends_when_its_connection_is_left_idle(server: SimServer, is_curs
     assert period_of(server.connect(), *listing, *["SELECT name FROM owners WHERE id = 1"] * 6).loops == []
     statistics = server.driver.gateway.statistics
     statistics.tick(2 * PERIOD_TICKS)
-    assert [loop.calls for loop in statistics._closed[-1][1].loops] == [6]
-    assert not statistics._looping
+    assert [loop.calls for loop in reported_periods(server.driver)[-1].loops] == [6]
+    with patch.object(LoopFinder, "end_quiet") as end_quiet:
+        statistics.tick(3 * PERIOD_TICKS)
+    assert not end_quiet.called, "the node no longer watches the connection"
 
 
 def loops_in(texts: list[str], txn: str = "", pause: int = 0) -> list[tuple[str, str, int]]:

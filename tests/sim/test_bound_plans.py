@@ -91,7 +91,7 @@ def client() -> Iterator[SqlClient]:
     simulation = Simulation(7, "calm")
     with closing(simulation.cluster):
         for statements in (SCHEMA, ROWS):
-            simulation._until_committed([("schema", [sql]) for sql in statements])
+            simulation.until_committed([("schema", [sql]) for sql in statements])
         yield SqlClient(simulation)
 
 

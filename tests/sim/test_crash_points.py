@@ -150,7 +150,7 @@ def transfer(fail_at: int, fail: Failure) -> int:
         source = 0
         target = next(a for a in range(ACCOUNTS) if shard_of(a, shards) != shard_of(source, shards))
         moves = [("add", [source, -1]), ("add", [target, 1])]
-        simulation._until_committed(moves, NODES[0])  # so the next one does not spend its time waiting for a plan
+        simulation.until_committed(moves, NODES[0])  # so the next one does not spend its time waiting for a plan
         simulation.cluster.run(120 * MS)
         # Without a crash, all nodes finish in this time.
         steps = CrashPoints(simulation.cluster, fail_at, 120 * MS, fail)
@@ -171,9 +171,9 @@ def snapshot_for_a_lagging_replica(fail_at: int, fail: Failure) -> int:
         simulation.set_up()
         simulation.cluster.crash(LAGGING_NODE, power=False)
         for number in range(30):
-            simulation._until_committed([("add", [number % ACCOUNTS, 1])], NODES[0])
+            simulation.until_committed([("add", [number % ACCOUNTS, 1])], NODES[0])
         for step in ("create_if_missing", "drop") * 5:
-            simulation._until_committed([(step, ["late"])], NODES[0])
+            simulation.until_committed([(step, ["late"])], NODES[0])
         simulation.cluster.run(5 * SECOND)  # the watermarks advance and the logs are compacted
         simulation.cluster.start(LAGGING_NODE)
         steps = CrashPoints(simulation.cluster, fail_at, 2 * SECOND, fail)

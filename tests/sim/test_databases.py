@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import ANY, patch
 
 import pytest
 from msgspec.structs import replace
@@ -12,8 +14,6 @@ from msgspec.structs import replace
 from nodes.core.txn.messages import Finish, Outcome
 from nodes.core.txn.participant.state import ShardState
 from nodes.gateway.execution.ddl import online
-from nodes.gateway.execution.shard_reads import ShardReads
-from nodes.gateway.tasks import Task
 from nodes.postgres import worker
 from nodes.postgres.client import connection
 from nodes.sql import keys
@@ -28,6 +28,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import SqlTransaction, run, send, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
+from txstore.protocol import ids
 from txstore.protocol.requests import StatementContext
 from txstore.server.moving.access import Access, access_change
 
@@ -50,14 +51,16 @@ def run_outdated(simulation: Simulation, sql: str, context: StatementContext) ->
 
     def get_once(key: Any, _: object) -> Any:
         del plans.get
-        return plans._plans[key][0]
+        cached = plans.get(key, SimpleNamespace(version=ANY))  # a catalog that has not changed
+        assert cached is not None
+        return cached
 
     plans.get = get_once
     return run(simulation, sql, context)
 
 
 def leftovers(simulation: Simulation) -> list[str]:
-    engine: Any = simulation.cluster.drivers()[-1].gateway.catalog._engine
+    engine: Any = simulation.cluster.drivers()[-1].groups[ids.group_code("s0")].store
     return [each.name for each in engine.tables() if each.name.startswith(("@shop", "@/shop"))]
 
 
@@ -154,8 +157,10 @@ def test_a_copy_that_is_taken_for_abandoned_leaves_nothing(
     creation = send(simulation, "CREATE DATABASE shop TEMPLATE txstore")
     until(simulation, lambda: len(leftovers(simulation)) > 1)
     simulation.cluster.run(10 * MS)
-    driver = simulation.cluster.drivers()[1]
-    Task(online._drop_staged(driver.gateway, driver.gateway.catalog.job_ids[0]), lambda _: None)
+    (driver,) = [driver for driver in simulation.cluster.drivers() if driver.leader_of("s0") == driver.node]
+    with patch.object(online, "has_expired", return_value=True) as has_expired:
+        online.StagedEntrySweeper(driver.gateway).tick()
+    assert has_expired.called
     driver.wake()
     wait_for_response(simulation, creation)
     assert run(simulation, "DROP DATABASE IF EXISTS shop") == []
@@ -194,9 +199,7 @@ def test_the_shards_refuse_a_plan_whose_function_has_a_new_overload(simulation: 
         assert run_outdated(simulation, sql, TENANT) == [[7]]
 
 
-def test_a_shard_checks_a_plan_without_tables_only_if_an_overload_is_possible(
-    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_shard_checks_a_plan_without_tables_only_if_an_overload_is_possible(simulation: Simulation) -> None:
     assert run(simulation, "CREATE SCHEMA tenant") == []
     overloads = {
         "length('a'::varchar)": "length(varchar)",
@@ -209,18 +212,25 @@ def test_a_shard_checks_a_plan_without_tables_only_if_an_overload_is_possible(
         assert run(simulation, f"SELECT {call}", TENANT) == [[1]]
         assert run(simulation, f"CREATE FUNCTION tenant.{function} RETURNS int RETURN 7") == []
         assert run_outdated(simulation, f"SELECT {call}", TENANT) == [[7]], call
-    monkeypatch.delattr(ShardReads, "_with_plan_check")
+
+    def is_checked(columns: str) -> bool:
+        reads = simulation.cluster.drivers()[0].gateway.reads
+        with patch.object(reads, "begin", wraps=reads.begin) as begin:
+            assert isinstance(run(simulation, f"SELECT {columns}", TENANT), list), columns
+        parts = [part for call in begin.call_args_list for shard, part in call.args[0].items() if shard != "s0"]
+        return any(not fragment.sql for part in parts for fragment in part)  # a check is a fragment without SQL
+
+    assert is_checked("cbrt(8)")
     for columns in ("1", "version(), random()", "repeat('a', 2), pg_catalog.cbrt(8), 1::text", "count(*), max(1)"):
-        assert isinstance(run(simulation, f"SELECT {columns}", TENANT), list), columns
+        assert not is_checked(columns), columns
 
 
-def test_a_read_of_the_past_waits_for_a_prepared_name(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_of_the_past_waits_for_a_prepared_name(simulation: Simulation) -> None:
     """The shard refuses the plan meanwhile, which the client must not notice."""
     for sql in (TABLE, "CREATE SCHEMA tenant", "INSERT INTO t VALUES (1, 'a', 1)"):
         assert run(simulation, sql) == []
     reply: Any = simulation.operations[-1].response
-    with monkeypatch.context() as patch:
-        patch.setattr(ShardState, "may_have_any", lambda *_: True)
+    with patch.object(ShardState, "may_have_any", return_value=True):
         read = send(simulation, "SELECT v FROM t WHERE id = 1", TENANT, reply.commit_ts)
         simulation.cluster.run(SECOND)
         assert read.response is None

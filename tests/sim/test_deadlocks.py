@@ -11,10 +11,10 @@ import pytest
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.participant import spilling
 from nodes.gateway import interactive
-from nodes.gateway.execution.ddl.backfills import Backfiller
+from nodes.postgres.ddl.changes import PlanDdl
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND
-from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
+from tests.sim.scripting import SqlClient, SqlTransaction, held_work, until, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
@@ -379,22 +379,13 @@ def test_a_query_whose_client_holds_a_named_lock_passes_a_half_prepared_request(
     stage.reply_to(change)
 
 
-def test_the_read_of_an_online_backfill_is_in_the_cycle(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-    backfill = Backfiller._for_all_pages
-    is_paused = True
-
-    async def after_the_pause(backfiller: Backfiller, *arguments: Any) -> None:
-        while is_paused:
-            await backfiller._gateway.statements.refresh_catalog(backfiller._deadline)  # simulated time passes
-        await backfill(backfiller, *arguments)
-
-    monkeypatch.setattr(Backfiller, "_for_all_pages", after_the_pause)
-    change = stage.send("CREATE INDEX ON t (code)", held_locks=["claim"])
-    stage.simulation.cluster.run(SECOND // 2)
-    (waiter,) = stage.transactions(1)
-    waiter.rows(ADD(stage.one))
-    half_prepared = stage.blocked("UPDATE t SET a = a + 1")
-    is_paused = False
+def test_the_read_of_an_online_backfill_is_in_the_cycle(stage: Stage) -> None:
+    with held_work(stage.driver, lambda work, plan: isinstance(work, PlanDdl) and not plan.stages_online) as held:
+        change = stage.send("CREATE INDEX ON t (code)", held_locks=["claim"])
+        until(stage.simulation, lambda: held)  # the index is staged, and no page has been read
+        (waiter,) = stage.transactions(1)
+        waiter.rows(ADD(stage.one))
+        half_prepared = stage.blocked("UPDATE t SET a = a + 1")
     waiter.report_wait("claim")
     stage.simulation.cluster.run(SECOND)
     assert waiter.report_wait("claim")

@@ -17,6 +17,7 @@ from nodes.core.txn.participant.state_machine import Shard
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.sql import keys
 from tests.sim.env.timeline import MS
+from tests.sim.inspection import deferred_checks
 from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
@@ -99,7 +100,7 @@ def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() 
     simulation = Simulation(7, "calm")
     numbers = count(1)
     with closing(simulation.cluster):
-        simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
+        simulation.until_committed([("schema", [sql]) for sql in SCHEMA])
         driver = simulation.cluster.drivers()[0]
         sessions = driver.gateway.interactive
         response = list[Any]()
@@ -115,8 +116,7 @@ def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() 
             statements = [Statement(sql) for sql in texts]
             sessions.handle(TxnRequest(0, begun.id, op, next(numbers), statements, name="s"), response.append)
             answer()
-            (transaction,) = sessions.open.values()
-            return len(transaction._access.deferred)
+            return deferred_checks(driver, begun.id)
 
         sessions.begin(0, b"", response.append)
         begun = answer()

@@ -5,10 +5,12 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
 from nodes.constants import Constants
+from nodes.core.txn.messages import SnapshotRead
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import begin_transaction, staged, until, wait_for_response
 from tests.sim.shop.traffic import SEEDS
@@ -92,9 +94,10 @@ def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulati
     driver.gateway.abandon(*driver.gateway.requests)
     driver.wake()
     simulation.cluster.run(SECOND)
-    ids_issued = driver.gateway.attempts._counter
-    simulation.cluster.run(SECOND)
-    assert (staged(driver), driver.gateway.attempts._counter) == ([], ids_issued)
+    attempts = driver.gateway.attempts
+    with patch.object(attempts, "new_txn_id", wraps=attempts.new_txn_id) as new_txn_id:
+        simulation.cluster.run(SECOND)
+    assert (staged(driver), new_txn_id.call_count) == ([], 0)
 
 
 def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simulation) -> None:
@@ -110,7 +113,8 @@ def test_a_stale_read_begins_again_if_its_snapshot_expires_between_two_rounds(si
     driver = simulation.cluster.drivers()[0]
     join: Steps = [("schema", ["SELECT count(*) FROM stock a JOIN stock b ON b.id = a.kind WHERE a.id < 99"])]
     request = simulation.send(Operation(len(simulation.operations), join, 1, timeout_ms=60_000, staleness_ms=20_000))
-    until(simulation, lambda: any(getattr(read, "_ts", 0) for read in driver.gateway.reads.running.values()))
+    with patch.object(driver, "to_leader", wraps=driver.to_leader) as sent:
+        until(simulation, lambda: any(isinstance(call.args[1], SnapshotRead) for call in sent.call_args_list))
     simulation.cluster.pause(driver.node, 5 * SHORT_HISTORY.history_kept_ms * MS)
     for id in range(10, 40):  # a shard forgets history only while it writes
         simulation.submit([("stock", [id, 1])], 2)

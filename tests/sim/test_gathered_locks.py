@@ -12,9 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from nodes.gateway.execution.code import CodeExecutor
-from nodes.gateway.tasks import Future
 from tests.sim.env.timeline import MS
+from tests.sim.scripting import held_work, until
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
@@ -118,7 +117,7 @@ def simulation() -> Iterator[Simulation]:
     simulation = Simulation(7, "calm")
     with closing(simulation.cluster):
         for statements in (SCHEMA, ROWS):
-            simulation._until_committed([("schema", [sql]) for sql in statements])
+            simulation.until_committed([("schema", [sql]) for sql in statements])
         yield simulation
 
 
@@ -149,7 +148,7 @@ class Transaction:
     def _is_anybody_waiting(self) -> bool:
         shards = [group for each in self._cluster.drivers() for group in each.groups.values() if group.group[0] == "s"]
         leaders = [getattr(group.machine, "leadership", None) for group in shards]
-        return any(each.participant.locks._waiters for each in leaders if each is not None)
+        return any(each.participant.locks.is_any_waiting for each in leaders if each is not None)
 
     def roll_back(self) -> None:
         self._driver.gateway.interactive.handle(TxnRequest(0, self._begun.id, TxnOp.ROLLBACK), lambda answer: None)
@@ -183,27 +182,14 @@ def test_of_two_workers_that_choose_the_same_free_row_one_chooses_again(simulati
     assert sorted(claimed) == [[[1]], [[2]]]
 
 
-def test_code_joins_the_row_that_it_has_locked_and_not_the_one_that_it_has_peeked_at(
-    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_code_joins_the_row_that_it_has_locked_and_not_the_one_that_it_has_peeked_at(simulation: Simulation) -> None:
     body = "SELECT mail FROM orders LEFT JOIN owners ON owners.id = owner WHERE orders.id = 1"
     function = f"CREATE FUNCTION claim() RETURNS text LANGUAGE sql AS '{body} FOR UPDATE OF orders SKIP LOCKED'"
-    simulation._until_committed([("schema", [function])])
-    lock_peeked = CodeExecutor._lock_peeked
-    pauses = []
-
-    async def pause_once(*arguments: Any) -> bool:
-        if not pauses:
-            pauses.append(Future())
-            await pauses[0]
-        return await lock_peeked(*arguments)
-
-    monkeypatch.setattr(CodeExecutor, "_lock_peeked", pause_once)
-    worker = Transaction(simulation, "SELECT claim()")
-    while not pauses and not worker.response:
-        simulation.cluster.run(2 * MS)
-    simulation._until_committed([("schema", ["UPDATE orders SET owner = 3 WHERE id = 1"])])
-    pauses[0].resolve(None)
+    simulation.until_committed([("schema", [function])])
+    with held_work(simulation.cluster.drivers()[0], lambda work, run: getattr(run, "chosen", None)) as held:
+        worker = Transaction(simulation, "SELECT claim()")
+        until(simulation, lambda: held)  # the code has chosen its row, which is not locked yet
+        simulation.until_committed([("schema", ["UPDATE orders SET owner = 3 WHERE id = 1"])])
     assert as_received(worker.wait()[0])[0].rows == [["c"]]
     worker.roll_back()
-    simulation._until_committed([("schema", ["UPDATE orders SET owner = 1 WHERE id = 1"])])
+    simulation.until_committed([("schema", ["UPDATE orders SET owner = 1 WHERE id = 1"])])

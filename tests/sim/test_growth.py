@@ -27,12 +27,12 @@ def test_one_node_grows_into_three_under_crashes_and_can_then_be_lost(monkeypatc
     cluster = simulation.cluster
     rng = simulation.rng
     simulation.set_up()
-    simulation._plan_traffic(30, 6 * SECOND)
+    simulation.plan_traffic(30, 6 * SECOND)
     simulation.schedule.at(0, "add two nodes", lambda: simulation.replacement.grow(2, 3))
     for _ in range(4):
-        simulation._run(rng.randint(100, 1_500) * MS)
+        simulation.advance(rng.randint(100, 1_500) * MS)
         cluster.crash(victim := rng.choice((1, 2, 3)))
-        simulation._run(rng.randint(0, 500) * MS)
+        simulation.advance(rng.randint(0, 500) * MS)
         cluster.nodes[victim].start()
     until(simulation, lambda: not simulation.replacement.pending_reason())
 
@@ -45,7 +45,7 @@ def test_one_node_grows_into_three_under_crashes_and_can_then_be_lost(monkeypatc
     until(simulation, are_leaders_spread)
     until(simulation, lambda: not quiescence.misplaced_leader(cluster.drivers()))
     cluster.decommission(1)
-    simulation._run(5 * SECOND)
+    simulation.advance(5 * SECOND)
     with coverage.counting():
         simulation.check_progress()
     simulation.wait_for_quiescence()
@@ -63,7 +63,7 @@ def test_a_node_that_missed_a_replacement_makes_a_majority_with_the_new_one(seed
     until(simulation, lambda: bool(simulation.replacement.leaving) and not simulation.replacement.pending_reason())
     for node in (2, 4):
         cluster.crash(node)
-    simulation._run(SECOND)  # so that no announcement of a leader is under way
+    simulation.advance(SECOND)  # so that no announcement of a leader is under way
     for node in (3, 4):
         cluster.nodes[node].start()
 
@@ -82,8 +82,8 @@ def test_initial_nodes_beyond_five_are_learners_of_s0_and_serve(monkeypatch, nod
     simulation.set_up()
     cluster.crash(nodes)
     cluster.start(nodes)
-    simulation._plan_traffic(20, SECOND)
-    simulation._run(2 * SECOND)
+    simulation.plan_traffic(20, SECOND)
+    simulation.advance(2 * SECOND)
     for driver in cluster.drivers():
         members = driver.placement.members("s0")
         assert (members.voters, members.learners) == (initial[:5], initial[5:])

@@ -289,7 +289,7 @@ def _lagging(constants: Constants, later: tuple[str, ...]) -> tuple[Simulation, 
     with closing(simulation.cluster) as cluster:
         for statements in (BEFORE, later):
             for sql in statements:
-                simulation._until_committed([("schema", [sql])], node=2)
+                simulation.until_committed([("schema", [sql])], node=2)
             cluster.run(3 * SECOND)
             cluster.network_faults.cut_logs = {(other, 1, ids.group_code("c3")) for other in (2, 3)}
             cluster.run(3 * SECOND)

@@ -16,6 +16,7 @@ from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.tasks import Future
 from tests.sim.checks.catalogs import check_settled
 from tests.sim.env.timeline import SECOND
+from tests.sim.inspection import is_at_work
 from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads import growth
@@ -112,16 +113,15 @@ def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage
 
 def test_a_change_with_nothing_to_do_is_true_at_its_commit(stage: Stage) -> None:
     """The creation first finds the old table. It must not commit after the drop without having created one."""
-    change_catalog = SchemaTxn._change_catalog
+    publish = SchemaTxn.publish
     pause = Future[None]()
 
-    async def change_and_pause(txn: SchemaTxn, access: Any, change: Any, *more: Any) -> int:
-        version = await change_catalog(txn, access, change, *more)
-        if change.dropped:
+    async def publish_and_pause(txn: SchemaTxn, deadline: int) -> None:
+        await publish(txn, deadline)
+        if not pause.waiter:  # only the drop pauses
             await pause
-        return version
 
-    with patch.object(SchemaTxn, "_change_catalog", change_and_pause):
+    with patch.object(SchemaTxn, "publish", publish_and_pause):
         drop = stage.client.send("DROP TABLE t")
         until(stage.simulation, lambda: pause.waiter)
         creation = stage.client.send("CREATE TABLE IF NOT EXISTS t (id INT)")
@@ -203,7 +203,7 @@ def test_a_rollback_also_ends_the_reservation_of_versions(stage: Stage) -> None:
     (running,) = gateway.interactive.open.values()
     txn.call(TxnOp.ROLLBACK)
     stage.cluster.run(SECOND // 2)
-    assert running._task._running is None
+    assert not is_at_work(running)
 
 
 def test_unrelated_changes_and_snapshots_do_not_wait(stage: Stage) -> None:

@@ -68,9 +68,9 @@ def test_a_tombstone_survives_the_deletion_of_its_segment_and_a_restart(name: st
     removed_at = removal.driver.placement.removed_at[removal.code]
     segment = removal.driver.journal.segment
     while removal.driver.compaction.released < segment + 4:
-        simulation._until_committed([("add", [account, 1]) for account in range(4)], removal.leader.node)
+        simulation.until_committed([("add", [account, 1]) for account in range(4)], removal.leader.node)
     for _ in range(10):  # released segments are deleted when the next one begins
-        simulation._until_committed([("add", [account, 1]) for account in range(4)], removal.leader.node)
+        simulation.until_committed([("add", [account, 1]) for account in range(4)], removal.leader.node)
     simulation.cluster.crash(removal.node, power=True)
     simulation.cluster.start(removal.node)
     replica = removal.until_started()
@@ -88,7 +88,7 @@ def test_a_replica_does_not_start_until_the_old_store_is_deleted() -> None:
     env.in_thread = lambda *job: held.append(job)
     removal.until_deleted()
     until(removal.simulation, lambda: removal.node in removal.driver.placement.members("s1").learners)
-    removal.simulation._run(SECOND)
+    removal.simulation.advance(SECOND)
     assert removal.code not in removal.driver.groups
     env.in_thread = in_thread
     for job in held:
@@ -112,7 +112,7 @@ def test_a_removed_replica_that_is_ahead_of_the_announcement_asks_for_a_new_one(
     placement.on_announcement = outdate_first
     until(removal.simulation, lambda: seen)
     assert removal.code in removal.driver.groups
-    removal.simulation._run(300 * MS)
+    removal.simulation.advance(300 * MS)
     assert removal.code not in removal.driver.groups
 
 

@@ -7,9 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from nodes.gateway.execution.ddl.changer import SchemaChanger
-from nodes.gateway.tasks import Future
-from tests.sim.scripting import SqlClient, until, wait_for_response
+from nodes.postgres.ddl.changes import PlanDdl
+from tests.sim.scripting import SqlClient, held_work, until, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol.messages import TxnOp
 
@@ -23,22 +22,12 @@ def client() -> Iterator[SqlClient]:
         yield client
 
 
-def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
-    client: SqlClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    read = SchemaChanger._read_last_values
-    pause = Future[None]()
-
-    async def read_and_pause(*arguments) -> None:
-        await read(*arguments)
-        await pause
-
-    monkeypatch.setattr(SchemaChanger, "_read_last_values", read_and_pause)
+def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(client: SqlClient) -> None:
     client.query("CREATE SEQUENCE s")
-    change = client.send("ALTER SEQUENCE s MAXVALUE 5")
-    until(client.simulation, lambda: pause.waiter)
-    client.query("SELECT nextval('s') FROM generate_series(1, 9)")
-    pause.resolve()
+    with held_work(client.driver, lambda work, plan: isinstance(work, PlanDdl) and work.request.last_values) as held:
+        change = client.send("ALTER SEQUENCE s MAXVALUE 5")
+        until(client.simulation, lambda: held)
+        client.query("SELECT nextval('s') FROM generate_series(1, 9)")
     assert wait_for_response(client.simulation, change).info.sqlstate == "22023"
     assert client.query("SELECT nextval('s')").results[0].rows == [[10]]
 

@@ -40,7 +40,7 @@ class Reader(Client):
         known = self.driver.shards
         if self.forgets:
             forget_splits(self)
-        self._run(lambda done: call(lambda it: done(msgspec.msgpack.decode(it, type=kind) if type(it) is Raw else it)))
+        self.call(lambda done: call(lambda it: done(msgspec.msgpack.decode(it, type=kind) if type(it) is Raw else it)))
         if self.forgets:
             del self.driver.placement.on_retired
             self.driver.shards = known

@@ -13,6 +13,7 @@ from nodes.gateway.execution import table_cache
 from nodes.gateway.execution.ddl import template_copy
 from nodes.gateway.tasks import Future
 from tests.sim.env.timeline import SECOND
+from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, forget_splits, rows, start
 from tests.sim.workloads.operations import as_received
@@ -51,7 +52,7 @@ def run_with_split(client: Client, sql: str, reads: int, is_outdated: bool) -> A
 def submit(client: Client, request: Request, ids: list[str] | None = None) -> Any:
     """With a list for its `ids`, the request has a single attempt."""
     on_started = ([] if ids is None else ids).append
-    client._run(partial(client.driver.gateway.submit, request, 0, ids is not None, b"", on_started))
+    client.call(partial(client.driver.gateway.submit, request, 0, ids is not None, b"", on_started))
     return client.response
 
 
@@ -84,7 +85,7 @@ def test_spilled_and_cached_tables_have_each_row(reads: int, is_outdated: bool) 
         client.rounds("UPDATE t SET id = id + 100, n = n + 1")
         cluster.split("s2")
         forget_splits(client)
-        assert [each.ts > 0 for each in client.driver.gateway.table_cache._copies.values()] == [True]
+        assert cached_tables(client.driver) == 1
         assert rows(client, JOIN) == [[ROWS, SUM + ROWS]]
 
 

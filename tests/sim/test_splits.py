@@ -292,7 +292,7 @@ def test_a_transaction_whose_writes_were_lost_before_a_split_reads_no_child(writ
             0,
             [Statement(TOTAL, isolation=Isolation.READ_COMMITTED if is_outdated else Isolation.SERIALIZABLE)],
         )
-        client._run(partial(client.driver.gateway.interactive.handle, request))
+        client.call(partial(client.driver.gateway.interactive.handle, request))
         assert isinstance(client.response, TransactionAborted), client.response
         assert client.response.info.retryable
         assert rows(client, TOTAL) == [[ROWS, SUM]]

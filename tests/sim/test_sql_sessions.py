@@ -17,7 +17,6 @@ from nodes.gateway.execution.ddl import changer
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
-from nodes.gateway.sessions.notifications import NotificationHub
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
@@ -25,7 +24,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.orders import Operator
 from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
-from txstore.errors import Unavailable
+from txstore.errors import SnapshotTooOld
 from txstore.protocol import relay
 
 SETUP = (
@@ -340,7 +339,8 @@ def test_an_advisory_lock_fences_a_schema_change_outside_a_transaction(sql: str)
 def test_a_listener_ends_when_notifications_may_be_lost() -> None:
     with two_sessions() as (cluster, listener, sender):
         listener.run("LISTEN news")
-        with patch.object(NotificationHub, "_next_page", side_effect=Unavailable("no shard answers")):
+        feeds = listener.server.driver.gateway.feeds
+        with patch.object(feeds, "handle", lambda request, respond: respond(SnapshotTooOld("the history is gone"))):
             sender.run("NOTIFY news")
             cluster.run(SECOND)
         assert listener.answers() == ["57P01"]

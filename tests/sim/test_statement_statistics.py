@@ -10,7 +10,7 @@ from nodes.gateway.statistics.collector import PERIOD_TICKS
 from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
-from tests.sim.sql_sessions import SimServer
+from tests.sim.sql_sessions import SimServer, reported_periods
 from txstore.protocol.workload import StatementCounts
 
 EVENTS = 6_000
@@ -42,7 +42,7 @@ def server() -> Iterator[SimServer]:
 def counted(server: SimServer, application: str) -> list[StatementCounts]:
     statistics = server.driver.gateway.statistics
     statistics.tick(PERIOD_TICKS)
-    everything = [counts for _, period in statistics._closed for counts in period.statements]
+    everything = [counts for period in reported_periods(server.driver) for counts in period.statements]
     return [counts for counts in everything if counts.application == application]
 
 

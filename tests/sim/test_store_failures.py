@@ -74,7 +74,7 @@ def revert_store(simulation: Simulation) -> tuple[Driver, Driver, int]:
     stores = simulation.cluster.nodes[follower.node].stores
     before = stores.live["s1"]._main.db.serialize("main")
     account = next(account for account in range(ACCOUNTS) if shard_of(account, follower.shards.initial) == 1)
-    simulation._until_committed([("add", [account, 7])])
+    simulation.until_committed([("add", [account, 7])])
     simulation.cluster.run(3 * SECOND)
     stores._after_reopen["s1"] = before
     stores._sampled_commit.pop("s1", None)

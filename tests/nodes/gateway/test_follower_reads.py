@@ -122,8 +122,7 @@ def test_closed_timestamps_are_requested_only_while_reads_need_them(host: FakeHo
     host.ts_waiters.pop()(100)
     assert host.to_leaders == [(shard, ClosedTimestampRequest(1, 100)) for shard in BOTH]
     pass_ticks(host, tracker, KEEP_POLLING_TICKS)
-    host.ts_waiters.clear()
-    tracker._is_fetching = False
+    host.ts_waiters.pop()(200)
     pass_ticks(host, tracker, 100)
     assert host.ts_waiters == []
 
@@ -236,9 +235,15 @@ class ReadHarness:
         self.responses: list[Any] = []
         numbers = iter(range(1, 100))
         self.reads = ReadRouter(host, lambda: next(numbers), lambda: 500, lambda ts: None)  # type: ignore[arg-type]
-        self.reads._closed.find_past(BOTH, 1)
-        close(host, self.reads._closed, 100, slot=5)
+        self.begin(AsOf(ts=1))  # the first read of the past starts the polling
+        self.answer(host.to_leaders[0][1].request_id)
+        host.now += 1
+        self.reads.tick()
+        host.ts_waiters.pop()(100)
+        for shard in BOTH:
+            self.reads.handlers[ClosedTimestampResponse](2, ClosedTimestampResponse(shard, 100, 5))
         host.to_leaders.clear()
+        self.responses.clear()
 
     def begin(self, as_of: AsOf | None) -> None:
         parts: dict[str, list[Fragment]] = {shard: [] for shard in BOTH}

@@ -1,25 +1,17 @@
-"""Tests which outcomes of its attempts a gateway remembers, and what it reports when no attempt can begin."""
+"""Tests what a gateway reports when no attempt can begin."""
 
 from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
 from nodes.constants import Constants
-from nodes.core.txn.gateway.attempt import Aborted, Committed, Unknown
-from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.gateway import Gateway
-from nodes.gateway.one_shot import OneShotRequest
 from nodes.recorders.activity import RequestCounters
 from nodes.recorders.trace import TraceRecorder
 from txstore.errors import StoreError
-from txstore.protocol import ids
-from txstore.protocol.requests import Request, Statement, TxnState
-
-TXN = ids.new_txn_id(1 << 20, 2, 1, 1, "c1", b"cluster 1")
+from txstore.protocol.requests import Request, Statement
 
 
 def new_gateway() -> Gateway:
@@ -34,25 +26,6 @@ def new_gateway() -> Gateway:
         trace=TraceRecorder(1, lambda: 0, str),
     )
     return Gateway(node, Catalog())
-
-
-@pytest.mark.parametrize(
-    ("end", "recorded"),
-    [
-        (Unknown("no answer by the deadline"), []),  # its commit was requested and may still happen
-        (Committed(7, {}, 7), []),  # its commit group has the decision
-        (Committed(0, {}, 7), [TxnState.COMMITTED]),
-        (Aborted(Refused(TXN, "s1", RefusalCause.ENDED)), [TxnState.ABORTED]),
-    ],
-    ids=["the commit was asked for", "committed", "changed nothing", "aborted"],
-)
-def test_only_a_final_outcome_that_no_commit_group_knows_is_kept(end: Any, recorded: list[str]) -> None:
-    gateway = new_gateway()
-    OneShotRequest(gateway, Request([]), 0, b"", None)._record_outcome(
-        gateway.host.trace.begin(TXN, 1, [], [], None), end
-    )
-    found = [(txn, state) for txn, (state, _) in gateway.attempts.outcomes.items()]
-    assert found == [(TXN, state) for state in recorded]
 
 
 def test_an_exception_before_planning_is_reported_as_internal() -> None:

@@ -17,7 +17,7 @@ from nodes.gateway.interactive import InteractiveTxns
 from nodes.messages import response_codec
 from nodes.runtime.clients import ClientHandler
 from nodes.runtime.priority import PrioritySigner
-from txstore.errors import Conflict, Forbidden, StoreError
+from txstore.errors import Conflict, Forbidden
 from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.messages import BeginRequest, ErrorResponse, ExecuteRequest, TxnOp, TxnRequest
@@ -92,6 +92,7 @@ class FakeNode:
     def __init__(self) -> None:
         self.priorities: list[bytes] = []
         self.responses: list[Any] = []
+        self._error = Conflict("lost", detail={"age": ids.priority_of(TXN).hex()})
         constants = Constants()
         interactive = SimpleNamespace(begin=self.begin)
         host = SimpleNamespace(constants=constants, leader_of=lambda group: 0)
@@ -111,7 +112,7 @@ class FakeNode:
         self, request: Request, user: int, single_attempt: bool, priority: bytes, on_started: Any, callback: Any
     ) -> None:
         self.priorities.append(priority)
-        callback(Conflict("lost", detail={"age": ids.priority_of(TXN).hex()}))
+        callback(self._error)
 
     def call(self, message: Any) -> Any:
         self.clients.receive(self, message)  # type: ignore[arg-type]
@@ -159,9 +160,5 @@ def test_a_forged_foreign_or_expired_priority_is_refused_with_a_reason(priority:
 def test_the_priority_in_a_stored_error_is_not_signed_twice() -> None:
     """An interactive transaction returns the same error object to every later request."""
     node = FakeNode()
-    stored = Conflict("lost", detail={"age": ids.priority_of(TXN).hex()})
-    responses: list[StoreError] = []
-    for number in (1, 2):
-        node.clients._responder(node, number, lambda number, end: end)(stored)  # type: ignore[arg-type]
-        responses.append(node.responses[-1].error.detail["age"])
-    assert responses == [priority_at(NOW)] * 2
+    failures = [node.call(ExecuteRequest(number, Request([Statement("DELETE")]), user=ALICE)) for number in (1, 2)]
+    assert [failed.error.detail["age"] for failed in failures] == [priority_at(NOW)] * 2

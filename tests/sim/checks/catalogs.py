@@ -19,7 +19,7 @@ _TIMESTAMPS = {"engine_versions": "since", "engine_tables": "dropped", "engine_r
 def check_settled(simulation: Simulation) -> None:
     """Also checks that no lock is held, and that the rows of all replicas match their logs."""
     drivers = simulation.cluster.drivers
-    simulation._wait_until(lambda: " ".join(name for driver in drivers() for name in staged(driver)))
+    simulation.wait_until(lambda: " ".join(name for driver in drivers() for name in staged(driver)))
     simulation.wait_for_quiescence()
     simulation.wait_for_quiescence()  # the followers apply what the first wait has added
     simulation.check_logs()

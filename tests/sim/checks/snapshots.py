@@ -30,6 +30,7 @@ from tests.sim.coverage import count
 from tests.sim.env.cluster import SimCluster
 from tests.sim.env.stores import LOST, SimStores
 from tests.sim.env.timeline import MS, SECOND
+from tests.sim.inspection import new_request_id
 from tests.sim.tracing import formatting
 from txstore.errors import SnapshotTooOld, StoreError, Unavailable
 
@@ -126,7 +127,7 @@ class SnapshotChecker:
         gateway = driver.gateway
 
         def begin() -> None:
-            number = gateway._next_request_id()
+            number = new_request_id(driver)
             deadline = driver.now + TIMEOUT_MS // TICK_MS
 
             def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:

@@ -165,8 +165,8 @@ class Shop:
         if self.is_enabled:
             rows: Steps = [("add_owner", [id, MAILS[id]]) for id in range(OWNERS)]
             rows += [("order", [id, id % OWNERS]) for id in range(ORDERS)]
-            self.simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
-            self.simulation._until_committed(rows + [("stock", [id, id]) for id in range(STOCK)])
+            self.simulation.until_committed([("schema", [sql]) for sql in SCHEMA])
+            self.simulation.until_committed(rows + [("stock", [id, id]) for id in range(STOCK)])
 
     def plan(self, within: int) -> None:
         rng = self.rng
@@ -206,7 +206,7 @@ class Shop:
         if self.is_enabled:
             steps: Steps = [("dump", [name]) for name in ("owners", "orders", "notes", "stock")]
             steps += [("by_mail", [mail]) for mail in MAILS] + [("orders_of", [id]) for id in range(OWNERS + 2)]
-            self.simulation._until_committed([*steps, ("totals", []), ("perks", [])])
+            self.simulation.until_committed([*steps, ("totals", []), ("perks", [])])
 
     def check(self) -> None:
         if self.is_enabled:

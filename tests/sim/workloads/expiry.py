@@ -17,8 +17,8 @@ def light_traffic(simulation: Simulation) -> None:
     simulation.idempotency.plan_expiries()
     for _ in range(15):
         for account in range(ACCOUNTS):
-            simulation._until_committed([("add", [account, 1])])
-        simulation._run(2 * SECOND)
+            simulation.until_committed([("add", [account, 1])])
+        simulation.advance(2 * SECOND)
 
 
 def idle(simulation: Simulation) -> None:
@@ -34,17 +34,17 @@ def idle(simulation: Simulation) -> None:
         accounts[shard_of(account, simulation.shards) == busy_shard].append(account)
     for _ in range(simulation.cluster.constants.outcomes_kept_ms // 2_000 + 5):
         steps: Steps = [("add", [simulation.rng.choice(accounts[True]), 1])]
-        simulation._until_committed(steps, simulation.rng.choice(others), _new_key(simulation))
-        simulation._run(2 * SECOND)
+        simulation.until_committed(steps, simulation.rng.choice(others), _new_key(simulation))
+        simulation.advance(2 * SECOND)
     idle_accounts = accounts[False]
-    simulation._until_committed(
+    simulation.until_committed(
         [("add", [account, 1]) for account in idle_accounts],
         idle_node,
         simulation.rng.choice(("", _new_key(simulation))),
     )
     for account in idle_accounts:
-        simulation._until_committed([("add", [account, 1])], idle_node, _new_key(simulation))
-    simulation._run(2 * SECOND)
+        simulation.until_committed([("add", [account, 1])], idle_node, _new_key(simulation))
+    simulation.advance(2 * SECOND)
 
 
 def _new_key(simulation: Simulation) -> str:

@@ -71,7 +71,7 @@ class Growth:
             if rng.random() < 0.5:
                 simulation.schedule.at(0, "a node is away", partial(self._send_away, seconds))
             simulation.schedule.at(0, "split", self._split)
-            simulation._run(int(seconds * SECOND))
+            simulation.advance(int(seconds * SECOND))
 
     def plan(
         self, within: int, faults: FaultInjector | None = None, long_work: Callable[[], None] | None = None
@@ -97,16 +97,16 @@ class Growth:
         if self.is_enabled:
             self._is_over = True
             self._traps.clear()
-            self.simulation._wait_until(self._unsplit)
-            self.simulation._wait_until(self.simulation.replacement.pending_reason)
+            self.simulation.wait_until(self._unsplit)
+            self.simulation.wait_until(self.simulation.replacement.pending_reason)
             self._view = None
-            self.simulation._wait_until(lambda: self._unbalanced() or self._misplaced())
+            self.simulation.wait_until(lambda: self._unbalanced() or self._misplaced())
 
     def await_deletions(self) -> None:
         """Sometimes waits until all retired shards are gone, and then asks for the outcomes that they had."""
         simulation = self.simulation
         if self.is_enabled and self._has_short_retention and (simulation.profile == "late" or self.rng.random() < 0.2):
-            simulation._wait_until(lambda: self._undeleted() or self._misplaced())
+            simulation.wait_until(lambda: self._undeleted() or self._misplaced())
             for txn in simulation.monitor.by_txn:
                 if ids.commit_group_of(txn) in self.model.deleted:
                     simulation.look_up_status(txn, False, self.rng.choice(simulation.cluster.members()))

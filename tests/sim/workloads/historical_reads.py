@@ -55,10 +55,10 @@ class HistoricalReads:
             before = counted[SERVED_BY_REPLICAS]
             for _ in range(MAX_TRIES):
                 read = simulation.stale.submit([("sum", [])], node, 4_000, 0)
-                simulation._run(SECOND // 10)
+                simulation.advance(SECOND // 10)
                 if isinstance(read.response, Reply):
                     self._read([("sum", [])], node, 4_000, str(read.response.ts))
-                    simulation._run(SECOND // 10)
+                    simulation.advance(SECOND // 10)
                 if counted[SERVED_BY_REPLICAS] > before:
                     break
             require(

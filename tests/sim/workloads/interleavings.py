@@ -77,7 +77,7 @@ class Interleavings:
         self._run_phases()
         simulation.growth.settle()
         simulation.wait_for_quiescence()
-        simulation.snapshots.check_at_end(simulation._run)
+        simulation.snapshots.check_at_end(simulation.advance)
         simulation.check_logs()
         simulation.check_engines()
 
@@ -138,7 +138,7 @@ class Interleavings:
                 delay = self.rng.choice((0, 0, 0, self.rng.randint(0, 15 * MS)))
                 begin = partial(self._begin, case, index, case.orders[number], gap)
                 self.simulation.schedule.at(delay, "concurrent transaction", begin)
-        self.simulation._run(20 * MS)
+        self.simulation.advance(20 * MS)
         self._wait_for_responses([operation for case in cases for operation in case.round.values()])
         reads = [self._submit(case.final_reads) for case in cases]
         self._wait_for_responses(reads)
@@ -166,7 +166,7 @@ class Interleavings:
         for _ in range(400):
             if all(operation.response is not None for operation in operations):
                 return
-            self.simulation._run(25 * MS)
+            self.simulation.advance(25 * MS)
         require(False, "8 progress", "a request was never answered")
 
     def _wait_for(self, operations: list[Operation]) -> None:

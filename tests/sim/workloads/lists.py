@@ -87,12 +87,12 @@ class ListWorkload:
 
     def set_up(self) -> None:
         for sql in (SCHEMA, GROUPS):
-            self.simulation._until_committed([("schema", [sql])])
-        self.simulation._until_committed([("fill", [])])
+            self.simulation.until_committed([("schema", [sql])])
+        self.simulation.until_committed([("fill", [])])
 
     def read_final_state(self) -> None:
-        self.simulation._until_committed([("read_all", [])])
-        self.simulation._until_committed([("read_set", [group]) for group in range(ROWS)])
+        self.simulation.until_committed([("read_all", [])])
+        self.simulation.until_committed([("read_set", [group]) for group in range(ROWS)])
 
     def plan(self, count: int, within: int) -> None:
         """Plans requests in bursts, so that they conflict."""

@@ -143,7 +143,7 @@ class MigrationWorkload:
         simulation = self.simulation
         spill_rows = self.rng.choice((4, spilling.SPILL_ROWS))
         with closing(self.cluster), patch.object(spilling, "SPILL_ROWS", spill_rows):
-            simulation._until_committed([("schema", ["CREATE SEQUENCE numbers"])])
+            simulation.until_committed([("schema", ["CREATE SEQUENCE numbers"])])
             for kind in ("create", "insert", "insert"):
                 self._run_alone([Step(kind, name, next(self._numbers)) for name in NAMES[:2]])
             faults = FaultInjector(self.cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
@@ -151,7 +151,7 @@ class MigrationWorkload:
             for actor in (self._migrator(), self._migrator(), *clients):
                 self._resume(actor, None)
             simulation.growth.plan(FAULT_PHASE, faults)
-            simulation._run(FAULT_PHASE)
+            simulation.advance(FAULT_PHASE)
             self._is_over = True
             faults.stop()
             simulation.growth.settle()

@@ -94,7 +94,7 @@ class StaleReads:
             before = counted["follower read"]
             for _ in range(MAX_TRIES):
                 self.submit([("sum", [])], node, 4_000, 0)
-                self.simulation._run(SECOND // 10)
+                self.simulation.advance(SECOND // 10)
                 if counted["follower read"] > before:
                     break
             require(counted["follower read"] > before, "8 progress", f"n{node}'s replicas serve no stale reads")
