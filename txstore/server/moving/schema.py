@@ -12,10 +12,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from psycopg.sql import Identifier
+
 from txstore.client import Cluster
 from txstore.errors import NotSupported, StoreError, TxnOutcome
 from txstore.protocol import lexer
-from txstore.protocol.quoting import quote, quote_literal
+from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Statement
 from txstore.server.moving.access import TIMEOUT_S, Access, closed_creation, find_database, mover_statement, submit
 from txstore.server.moving.errors import MoveError
@@ -61,8 +63,10 @@ class SourceDatabase(NamedTuple):
 
     def statements(self, database: str, name_of: RoleNames) -> list[str]:
         """Returns the statements that give these properties to a database of the store."""
-        target = f"DATABASE {quote(database)}"
-        statements = [f"ALTER {target} OWNER TO {quote(owner)}"] if (owner := name_of(self.owner)) else []
+        target = f"DATABASE {Identifier(database).as_string()}"
+        statements = (
+            [f"ALTER {target} OWNER TO {Identifier(owner).as_string()}"] if (owner := name_of(self.owner)) else []
+        )
         if self.comment:
             statements.append(f"COMMENT ON {target} IS {quote_literal(self.comment)}")
         if self.grants is not None:
@@ -71,7 +75,7 @@ class SourceDatabase(NamedTuple):
             # To the store, the quoted name "public" means PUBLIC too.
             if grantee := name_of(source_name) if source_name else "public":
                 option = " WITH GRANT OPTION" if is_grantable else ""
-                statements.append(f"GRANT {privileges} ON {target} TO {quote(grantee)}{option}")
+                statements.append(f"GRANT {privileges} ON {target} TO {Identifier(grantee).as_string()}{option}")
         return statements
 
 
@@ -138,7 +142,7 @@ def copy_schema(
 
 def drop_database(cluster: Cluster, database: str, guard: Statement | None = None) -> None:
     """Drops the database if a move has created it and it is CLOSED. Any other one stays, because it may be in use."""
-    doomed = quote(f"txstore_dropped_{hashlib.sha256(database.encode()).hexdigest()[:16]}")
+    doomed = Identifier(f"txstore_dropped_{hashlib.sha256(database.encode()).hexdigest()[:16]}").as_string()
     drop = mover_statement(DEFAULT_DATABASE, f"DROP DATABASE IF EXISTS {doomed}")
     submit(cluster, [drop])  # an earlier call may have been killed after its RENAME
     existing = find_database(cluster, database)
@@ -147,7 +151,9 @@ def drop_database(cluster: Cluster, database: str, guard: Statement | None = Non
     with cluster.transaction(TIMEOUT_S) as txn:
         if guard is not None:
             txn.submit([guard])
-        txn.submit([mover_statement(DEFAULT_DATABASE, f"ALTER DATABASE {quote(database)} RENAME TO {doomed}")])
+        txn.submit(
+            [mover_statement(DEFAULT_DATABASE, f"ALTER DATABASE {Identifier(database).as_string()} RENAME TO {doomed}")]
+        )
     submit(cluster, [drop])
 
 
@@ -349,5 +355,5 @@ def _with_role_names(sql: str, name_of: RoleNames) -> str | None:
             name = name_of(lexer.name(token.text))
             if name is None:
                 return None
-            sql = sql[: token.start] + quote(name) + sql[token.end :]
+            sql = sql[: token.start] + Identifier(name).as_string() + sql[token.end :]
     return sql
