@@ -136,10 +136,10 @@ apps: test-tools compiled
 	$(PYTHON) -m tests.apps $(APPS) $(ARGS)
 
 django-suite: test-tools compiled
-	$(PYTHON) -m tests.nodes.pgwire.django_suite $(MODULES) $(ARGS)
+	$(PYTHON) -m tests.e2e.sql.django.django_suite $(MODULES) $(ARGS)
 
 psycopg-suite: test-tools
-	$(PYTHON) -m tests.nodes.pgwire.psycopg_suite $(SOURCE)
+	$(PYTHON) -m tests.e2e.sql.tools.psycopg_suite $(SOURCE)
 
 chaos: MINUTES = 10
 chaos: packages test-tools
@@ -182,10 +182,10 @@ sql-django: test-tools
 
 protocol-fuzz: ROUNDS = 100000
 protocol-fuzz: test-tools
-	FUZZ_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest -vs --timeout=0 tests/nodes/pgwire/test_access.py -k malformed
+	FUZZ_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest -vs --timeout=0 tests/e2e/sql/access/test_access.py -k malformed
 
 large-dump: test-tools compiled
-	$(PYTHON) -m tests.nodes.pgwire.large_dump $(ARGS)
+	$(PYTHON) -m tests.e2e.sql.tools.large_dump $(ARGS)
 
 large-cluster: test-tools compiled
 	$(PYTHON) -m tests.e2e.large_cluster $(ARGS)

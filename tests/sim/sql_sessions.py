@@ -8,9 +8,9 @@ from typing import Any
 from nodes.messages import request_codec
 from nodes.pgwire.messages import MessageReader
 from nodes.replicas.driver import Driver
-from tests.nodes.pgwire.raw import query
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, LockstepCluster
+from tests.support.raw_protocol import query
 from txstore.protocol import relay
 from txstore.protocol.messages import RelayRequest
 from txstore.protocol.workload import StatisticsPeriod

@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 
-from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
 from tests.sim.sql_sessions import SimServer, SimSession
+from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 
 BY_KEY = "SELECT id, email, name FROM customers WHERE id = {0} LIMIT 21"
 PREPARED = BY_KEY.format("$1")

@@ -19,11 +19,11 @@ from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
-from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.orders import Operator
 from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
+from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 from txstore.errors import SnapshotTooOld
 from txstore.protocol import relay
 

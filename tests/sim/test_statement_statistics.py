@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from nodes.gateway.statistics.collector import PERIOD_TICKS
-from tests.nodes.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
 from tests.sim.sql_sessions import SimServer, reported_periods
+from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 from txstore.protocol.workload import StatementCounts
 
 EVENTS = 6_000

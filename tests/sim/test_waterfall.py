@@ -11,10 +11,10 @@ import pytest
 from monitoring.pages.transactions import detail_context
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.reports.workload import WorkloadReport
-from tests.nodes.pgwire.raw import SYNC, bind, execute, parse
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+from tests.support.raw_protocol import SYNC, bind, execute, parse
 from txstore.protocol import ids, relay
 from txstore.protocol.messages import ActivityRequest, TxnOp, TxnRequest
 from txstore.protocol.requests import Statement, TimingKind, Trace, TxnSummary

@@ -24,9 +24,10 @@ def local_cluster(
 ) -> Iterator[LocalCluster]:
     """Yields three nodes with `shard_count` shards and no tables. No node may exit unexpectedly.
 
-    The next file of the folder gets the same nodes, unless a test has disturbed them or has failed.
+    The next file of the folder gets the same nodes, unless a test has disturbed them or has failed. A folder
+    of tests/e2e/ shares them with its subfolders.
     """
-    folder = request.node.parent
+    folder = next((node for node in request.node.listchain() if node.path.parent.name == "e2e"), request.node.parent)
     failures = request.session.testsfailed
     if _SHARED not in folder.stash:
         stack = ExitStack()

@@ -23,7 +23,7 @@ FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in `make test`.
 FOLDERS_OF_WORKERS = (
     (
-        "tests/nodes/pgwire/",
+        "tests/e2e/sql/",
         "tests/txstore/server/api/",
         "tests/e2e/databases/",
         "tests/e2e/deployment/",
@@ -32,6 +32,7 @@ FOLDERS_OF_WORKERS = (
     ),
     (
         "tests/nodes/sql/",
+        "tests/nodes/postgres/",
         "tests/txstore/client/",
         "tests/e2e/admin/",
         "tests/e2e/data/",
@@ -40,7 +41,7 @@ FOLDERS_OF_WORKERS = (
         "tests/e2e/rest/",
     ),
 )
-FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/nodes/pgwire/", "tests/nodes/sql/")
+FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/nodes/postgres/", "tests/nodes/sql/")
 BACKGROUND_TIMEOUT_S = 3_600  # the time also runs while a test waits for the CPU
 _has_fresh_seed = False
 

@@ -78,7 +78,14 @@ def test_extensions_icu_and_time_zones_work(sql_variables):
 
 
 def test_a_django_project_migrates(sql_variables):
-    migrate = [sys.executable, "-m", "django", "migrate", "--run-syncdb", "--settings=tests.nodes.pgwire.shop.settings"]
+    migrate = [
+        sys.executable,
+        "-m",
+        "django",
+        "migrate",
+        "--run-syncdb",
+        "--settings=tests.e2e.sql.django.shop.settings",
+    ]
     assert "Applying auth.0001_initial... OK" in subprocess.check_output(migrate, cwd=ROOT, text=True)
 
 

@@ -70,7 +70,7 @@ def test_machine_code_passes_the_tests_of_the_cores(build_dir: Path) -> None:
 @pytest.mark.timeout(1_800)
 def test_compiled_nodes_pass_the_tests_of_transactions_and_of_the_protocol(build_dir: Path) -> None:
     """`make test` runs these on interpreted nodes, which do not enforce the annotations."""
-    result = run("-m", "pytest", "-m", "not long and not system", "tests/e2e/transactions", "tests/nodes/pgwire")
+    result = run("-m", "pytest", "-m", "not long and not system", "tests/e2e/transactions", "tests/e2e/sql")
     assert result.returncode == 0, result.stdout
 
 

@@ -16,9 +16,9 @@ import pytest
 from psycopg import errors
 
 from nodes.pgwire.messages import framed, strings
-from tests.nodes.pgwire.raw import RawConnection, startup
 from tests.support.cluster import HOST
 from tests.support.other_host import other_host
+from tests.support.raw_protocol import RawConnection, startup
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually

@@ -11,7 +11,7 @@ import psycopg
 from nodes.pgwire.messages import framed
 from tests.e2e.noisy_neighbor.attack import PASSWORD, READER, WRITER, attack
 from tests.e2e.noisy_neighbor.attacker import DEFAULT_TIMEOUT_S, HOST, Attacker
-from tests.nodes.pgwire.raw import SYNC, bind, execute, parse, query
+from tests.support.raw_protocol import SYNC, bind, execute, parse, query
 
 
 def _flood(attacker: Attacker, data: bytes) -> None:

@@ -1,0 +1,1 @@
+"""Tests the SQL server on a real cluster, by feature."""

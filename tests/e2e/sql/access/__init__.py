@@ -1,0 +1,1 @@
+"""Tests log-ins, roles and privileges."""

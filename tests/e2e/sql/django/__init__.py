@@ -1,0 +1,1 @@
+"""Runs Django's own backend for PostgreSQL on the store."""

@@ -1,0 +1,1 @@
+"""Tests functions, procedures and triggers."""

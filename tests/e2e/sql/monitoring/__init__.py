@@ -1,0 +1,1 @@
+"""Tests the views of statistics, and the admin's pages about SQL."""

@@ -1,0 +1,1 @@
+"""Tests connections, messages, settings and cursors."""

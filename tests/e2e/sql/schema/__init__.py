@@ -1,0 +1,1 @@
+"""Tests databases and their objects: how they change, show in the catalogs, and are restored."""

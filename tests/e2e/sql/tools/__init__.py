@@ -1,0 +1,1 @@
+"""Runs PostgreSQL's programs and suites, other drivers, and the queries of tools."""

@@ -1,0 +1,1 @@
+"""Tests transactions, their isolation and their conflicts."""

@@ -1,0 +1,1 @@
+"""Tests times, users' types, and large rows and statements."""

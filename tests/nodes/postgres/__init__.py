@@ -1,0 +1,1 @@
+"""Tests the embedded PostgreSQL, and the code that prepares and confines it."""
