@@ -115,9 +115,8 @@ class Migrator:
 
     def _texts(self) -> dict[str, str]:
         """Returns the texts that are to run, by their ids."""
-        replacements = dict(
-            self._conn.execute(_REPLACEMENTS.format(name=self._name), [list(self._statements)]).fetchall()
-        )
+        rows = self._conn.execute(_REPLACEMENTS.format(name=self._name), [list(self._statements)])
+        replacements: dict[str, str] = dict(rows.fetchall())
         return {id: sql for id, statement in self._statements.items() if (sql := replacements.get(id, statement.sql))}
 
     def _run(self, id: str, sql: str) -> None:
