@@ -1,4 +1,4 @@
-"""Tests what the SQL scripts cannot compare with PostgreSQL: the reads and locks of functions, and the client's part."""
+"""Tests what SQL scripts cannot compare with PostgreSQL: the reads and locks of functions, and the client's part."""
 
 from __future__ import annotations
 
