@@ -307,7 +307,7 @@ class Round:
         """A statement that breaks several rules may report any of them."""
         if {theirs.error[:2], ours.error[:2]} <= {"21", "22", "23", "54"}:
             return
-        one, other = (each._replace(rows=_by_value(list(each.rows))) for each in (theirs, ours))
+        one, other = (each._replace(rows=by_value(list(each.rows))) for each in (theirs, ours))
         if diff := difference(one, other, is_ordered):
             raise self._mismatch(f"{sql} -- {params}{diff}")
 
@@ -316,12 +316,12 @@ def shortened(text: str) -> str:
     return re.sub(r"\w{100,}", lambda found: f"{found[0][:8]}…({len(found[0])})", text)
 
 
-def _by_value(value: Any) -> Any:
+def by_value(value: Any) -> Any:
     """Gives equal values the same form, because a group or a tie may show any of them."""
     if isinstance(value, list):
-        return list(map(_by_value, value))
+        return list(map(by_value, value))
     if isinstance(value, dict):
-        return {name: _by_value(each) for name, each in value.items()}
+        return {name: by_value(each) for name, each in value.items()}
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if isinstance(value, str) and _DECIMAL.fullmatch(value):
