@@ -42,7 +42,7 @@ TOOL_EXTENSIONS = {
     "pg_stat_kcache", "pg_stat_statements", "pg_visibility", "pg_walinspect", "pgaudit", "pgrowlocks", "pgstattuple",
     "plpgsql",
 }  # fmt: skip
-_REPLICA_IDENTITY = re.compile(r"alter table only \S+ \. \S+ replica identity ")
+_REPLICA_IDENTITY = re.compile(r'alter table only (?:"[^"]*"|[^\s"])+ \. (?:"[^"]*"|[^\s"])+ replica identity ')
 _DATABASE = """
 SELECT pg_get_userbyid(datdba), shobj_description(oid, 'pg_database'), datacl IS NOT NULL
 FROM pg_database WHERE datname = current_database()"""
