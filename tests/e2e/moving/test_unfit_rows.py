@@ -17,9 +17,7 @@ from tests.support.postgres import server
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.server.moving import health, unfit
-from txstore.server.moving.record import Identity, State, summaries
-from txstore.server.moving.source import catalog, publication
-from txstore.server.moving.source.address import Source
+from txstore.server.moving.record import State, summaries
 
 SWITCH_UNIQUE = "UPDATE pg_index SET indisunique = %s WHERE indexrelid = %s::regclass"
 LONG_TEXT = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 300) AS n)"  # an update leaves it out
@@ -41,9 +39,6 @@ def admin() -> Iterator[Connection]:
 @pytest.fixture
 def move(tmp_path: Path, cluster: LocalCluster, admin: Connection) -> Iterator[Move]:
     with cluster.operator() as operator, closing(Move(tmp_path, cluster, operator, admin)) as prepared:
-        # The move has passed its check before a test writes its rows, and the mover resumes it.
-        source_id = catalog.database_id(prepared.source)
-        prepared.record.create(Identity(publication.new_name(), Source(prepared.address).address, source_id, {}))
         yield prepared
 
 

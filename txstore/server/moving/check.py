@@ -125,11 +125,16 @@ def _name_obstacles(cluster: Cluster, database: str) -> list[Finding]:
 
 
 def check(
-    cluster: Cluster, source: Source, database: str, show: Callable[[str], None], mapped: dict[str, str] | None = None
+    cluster: Cluster,
+    source: Source,
+    database: str,
+    show: Callable[[str], None],
+    mapped: dict[str, str] | None = None,
+    reads_rows: bool = True,
 ) -> CheckReport:
     """Checks a move into `database`. `show` gets a few words whenever the check advances.
 
-    `mapped` is as for `RolePlan`.
+    `mapped` is as for `RolePlan`. Only if it `reads_rows` does it count those that the store cannot hold.
     """
     report = CheckReport()
     with source.connect() as conn:
@@ -143,9 +148,10 @@ def check(
         report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn), *role_plan.notes()]
         report.differences += settings.notes()
         object_count = _try_in_store(cluster, source, conn, role_plan.admin, settings, report, show)
-        unfit_values, unread_tables = obstacles.value_findings(conn, catalog.list_tables(conn), show)
-        report.obstacles += unfit_values
-        report.differences += unread_tables
+        if reads_rows:
+            unfit_values, unread_tables = obstacles.value_findings(conn, catalog.list_tables(conn), show)
+            report.obstacles += unfit_values
+            report.differences += unread_tables
         report.estimate = _estimate_copy(conn, object_count)
     _estimate_disks(cluster, report)
     return report

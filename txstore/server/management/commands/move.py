@@ -120,7 +120,7 @@ class Command(BaseCommand):
 
     def _check(self, cluster: Cluster, *, address: str, database: str, map_role: RolePairs, **_: Any) -> None:
         source = Source(address)
-        report = _checked(cluster, source, database or _database_of(source), dict(map_role))
+        report = _checked(cluster, source, database or _database_of(source), dict(map_role), reads_rows=True)
         self._print(report.lines())
         if report.obstacles:
             raise SystemExit(1)
@@ -146,7 +146,8 @@ class Command(BaseCommand):
         self._print([f"The move of {database} has ended.", *_next_commands(record)])
 
     def _create(self, record: Record, source: Source, mapped: dict[str, str], yes: bool) -> Identity:
-        if obstacles := _checked(record.cluster, source, record.database, mapped).obstacles:
+        # The copy reads all rows anyway, and names the unfit ones.
+        if obstacles := _checked(record.cluster, source, record.database, mapped, reads_rows=False).obstacles:
             self._print([one_line(str(obstacle)) for obstacle in obstacles])
             raise MoveError(f"the move cannot start. {UNCHANGED}")
         with closing(source.connect()) as connection:
@@ -237,9 +238,11 @@ def _role_pair(text: str) -> tuple[str, str]:
     return role, name
 
 
-def _checked(cluster: Cluster, source: Source, database: str, mapped: dict[str, str]) -> check.CheckReport:
+def _checked(
+    cluster: Cluster, source: Source, database: str, mapped: dict[str, str], reads_rows: bool
+) -> check.CheckReport:
     with _live_line(_error_console()) as show:
-        return check.check(cluster, source, database, show, mapped)
+        return check.check(cluster, source, database, show, mapped, reads_rows)
 
 
 def _treat_signals_as_ctrl_c() -> None:

@@ -371,7 +371,7 @@ def value_findings(
         problem = f"The store keeps no regclass or the like that names one of your objects: {listed(naming_objects)}."
         obstacles.append(Finding(problem, "Change the type of those columns to text."))
     problem = f"The check has not read the rows of these tables, for lack of rights or time: {listed(unread)}."
-    remedy = f"The copy stops at a row of over {MAX_ROW_BYTES >> 20} MiB, or with a date outside the years 1 to 9999."
+    remedy = "The mover names each row that the store cannot hold, and allows no cutover until you correct it."
     return obstacles, [Finding(problem, remedy)] if unread else []
 
 
