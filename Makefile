@@ -16,6 +16,8 @@ PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durati
 
 # `make test` needs none of these packages. libfaketime sets wrong clocks, and systemd checks the unit.
 SYSTEM_PACKAGES := chromium-headless-shell fonts-dejavu-core libfaketime prometheus nginx-light haproxy pgbouncer systemd
+# The sources of moves have these locales.
+LOCALES := de_DE.UTF-8 de_DE.ISO-8859-1 en_US.UTF-8
 # These compile the nodes, and run the peer of the benchmarks.
 BENCH_PACKAGES := gcc libc6-dev postgresql-15
 CONTAINER_PACKAGES := podman runc netavark aardvark-dns iptables debootstrap
@@ -25,7 +27,7 @@ HOSTS_PACKAGES := iproute2 nftables tcpdump e2fsprogs
 .PHONY: grow move hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps \
-	test-system test-tools bench-packages long-packages pins docs site reference
+	test-system test-tools locales bench-packages long-packages pins docs site reference
 
 help:
 	@echo "make up          start a cluster with its servers; Ctrl-C stops them"
@@ -95,7 +97,7 @@ test-long: packages long-packages test-tools compiled
 	$(PYTEST) -n 2 --dist loadgroup -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 
 fuzz: MINUTES = 10
-fuzz: test-tools
+fuzz: locales test-tools
 	@end=$$(($$(date +%s) + 60 * $(MINUTES))); while :; do \
 		seed=$$(shuf -i 1000000-999999999 -n 1); echo "A round with the seed $$seed"; \
 		$(PYTEST) -n $(WORKERS) -m fuzz --seed $$seed $(ARGS) || exit 1; \
@@ -233,9 +235,15 @@ pins: venv
 	$(PIN) --group docs --output-file docs/requirements.txt $(ARGS)
 
 # Python is checked first, so that nothing is installed on a machine that lacks it.
-packages:
+packages: locales
 	@sh txstore/bootstrap.sh python
 	@sh txstore/bootstrap.sh packages $(SYSTEM_PACKAGES)
+
+locales:
+	@sh txstore/bootstrap.sh packages locales
+	@for name in $(LOCALES); do \
+		[ "$$(LC_ALL=$$name locale charmap 2>/dev/null)" = $${name#*.} ] || localedef -i $${name%.*} -f $${name#*.} $$name || exit; \
+	done
 
 bench-packages:
 	@sh txstore/bootstrap.sh packages $(BENCH_PACKAGES)

@@ -112,7 +112,7 @@ def test_the_python_api_has_every_exported_name() -> None:
 
 def test_each_target_of_make_is_documented() -> None:
     makefile = (ROOT / "Makefile").read_text()
-    prerequisites = {"venv", "test-tools", "packages", "bench-packages", "long-packages"}
+    prerequisites = {"venv", "test-tools", "packages", "locales", "bench-packages", "long-packages"}
     targets = set(re.findall(r"^([a-z][a-z-]*):", makefile, re.MULTILINE)) - prerequisites
     pages = (DOCS / "how-to" / "development.md").read_text() + (DOCS / "reference" / "commands.md").read_text()
     assert targets - set(re.findall(r"\bmake ([a-z-]+)", pages)) == set()

@@ -28,14 +28,6 @@ BINARIES_15 = Path("/usr/lib/postgresql/15/bin")  # of Debian's package postgres
 NOBODY = pwd.getpwnam("nobody")
 
 
-def needs_locales(*names: str) -> pytest.MarkDecorator:
-    """Marks a test that needs these locales of the C library, such as de_DE.UTF-8. Only root can install them."""
-    installed = subprocess.run(["locale", "-a"], capture_output=True, text=True, check=True).stdout.split()
-    missing = [name for name in names if name.lower().replace("-", "") not in map(str.lower, installed)]
-    commands = [f"localedef -i {name.replace('.', ' -f ')} {name}" for name in missing]
-    return pytest.mark.skipif(bool(commands), reason=f"run as root: {'; '.join(commands)}")
-
-
 def _as_user() -> list[str]:
     """PostgreSQL refuses to run as root."""
     if os.geteuid() != 0:

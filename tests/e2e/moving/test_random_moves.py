@@ -19,7 +19,7 @@ from tests.e2e.moving.moves import Move, output_of
 from tests.e2e.moving.random_moves import LOCALES, Application, comparable, random_settings
 from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.nodes.sql.differential import PostgresClient, difference
-from tests.support.postgres import BINARIES, needs_locales, server
+from tests.support.postgres import BINARIES, server
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import eventually
@@ -136,7 +136,7 @@ def admin() -> Iterator[Connection]:
         yield connection
 
 
-@needs_locales("de_DE.UTF-8", "en_US.UTF-8")
+@pytest.mark.system  # it needs the locales
 @pytest.mark.fuzz
 @pytest.mark.parametrize("number", [0, long(1), long(2), long(3)])
 def test_a_random_database_moves_in_and_back_and_stays_like_its_twin(

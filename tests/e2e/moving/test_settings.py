@@ -66,7 +66,7 @@ from txstore.server.moving.source.address import Source
 sides = settings.of_source(Source({address!r}).connect()), settings.of_store(store.operator_client(), {database!r})
 print(json.dumps(settings.differences(*sides, str, ["app"])))
 """
-needs_german = postgres.needs_locales("de_DE.UTF-8", "de_DE.ISO-8859-1")
+needs_german = pytest.mark.system
 
 
 @pytest.fixture(scope="module")

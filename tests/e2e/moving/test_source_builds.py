@@ -64,7 +64,6 @@ def test_the_options_that_a_build_keeps_on_columns_are_not_dumped() -> None:
 
 
 @pytest.mark.long
-@postgres.needs_locales("de_DE.UTF-8", "en_US.UTF-8")
 @pytest.mark.parametrize("binaries", BUILDS, ids=str)
 def test_a_german_database_moves_in_and_back(tmp_path: Path, server: SqlServer, binaries: Path) -> None:
     settings = ["datestyle=iso,dmy", "lc_time=de_DE.UTF-8", "lc_numeric=de_DE.UTF-8", "lc_monetary=en_US.UTF-8"]
