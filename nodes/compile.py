@@ -36,7 +36,7 @@ FOLDERS = (
 )  # fmt: skip
 SQL_MODULES = (
     "sql/binding.py", "sql/gather/changes.py", "sql/gather/indexes.py", "sql/gather/rows.py",
-    "sql/bound/evaluation.py", "sql/bound/searches.py", "sql/bound/writes.py", "sql/keys.py", "sql/literals.py",
+    "sql/inline/evaluation.py", "sql/inline/searches.py", "sql/inline/writes.py", "sql/keys.py", "sql/literals.py",
     "sql/prepare.py", "sql/time_budget.py", "sql/values/text_format.py",
 )  # fmt: skip
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too

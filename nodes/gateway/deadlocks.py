@@ -142,8 +142,10 @@ class DeadlockHandler:
 
         The text is normalized, because other users may see it, and constants may be personal data.
         """
-        bounds = self._gateway.statistics.current.get(txn, [])
-        return "; ".join([bound.text for bound in bounds[:3]]) or ("COMMIT" if txn in self._interactive.open else "")
+        bound_statements = self._gateway.statistics.current.get(txn, [])
+        return "; ".join([bound.text for bound in bound_statements[:3]]) or (
+            "COMMIT" if txn in self._interactive.open else ""
+        )
 
 
 def _claim_edges(claims: list[str], txn: bytes) -> list[WaitEdge]:

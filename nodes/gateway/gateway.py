@@ -204,11 +204,16 @@ class Gateway(Services):
             if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(
-                one_shot.bounds, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError), one_shot.loops
+                one_shot.bound_statements,
+                one_shot.user,
+                one_shot.id,
+                seconds,
+                isinstance(result, StoreError),
+                one_shot.loops,
             )
-            if one_shot.bounds and not one_shot.request.statements[0].session:
+            if one_shot.bound_statements and not one_shot.request.statements[0].session:
                 error = result if isinstance(result, StoreError) else None
-                self.statistics.record_end(one_shot.bounds[0], one_shot.user, error)
+                self.statistics.record_end(one_shot.bound_statements[0], one_shot.user, error)
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1
             on_end(result)

@@ -126,7 +126,9 @@ class InteractiveTxn:
         self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
-        self.last_bounds: list[BoundStatement] = []  # the plans of an SQL session's last call, after they have run
+        self.last_bound_statements: list[
+            BoundStatement
+        ] = []  # the plans of an SQL session's last call, after they have run
         self._last_bound: BoundStatement | None = None  # a remote client's, which has its database for the totals
         self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
@@ -323,18 +325,18 @@ class InteractiveTxn:
         if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
-        bounds = await gateway.statements.plan(
+        bound_statements = await gateway.statements.plan(
             statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest
         )
-        self.record.waterfall.on_planned(text_of(bounds), self._host.env.clock_us() - begun_us)
+        self.record.waterfall.on_planned(text_of(bound_statements), self._host.env.clock_us() - begun_us)
         if reads_latest:
-            return await self._run_planned(statements, bounds, deadline)
+            return await self._run_planned(statements, bound_statements, deadline)
         if not self._repeatable_ts:
             await gateway.attempts.fetch_timestamp(deadline)
             self._repeatable_ts = gateway.attempts.newest_ts
         self._access.repeatable_ts = self._repeatable_ts
         try:
-            return await self._run_planned(statements, bounds, deadline)
+            return await self._run_planned(statements, bound_statements, deadline)
         except SnapshotTooOld as error:
             hint = "The statement has changed nothing. Run its transaction again."
             message = "could not serialize access, because the transaction's snapshot is too old"
@@ -342,21 +344,23 @@ class InteractiveTxn:
         finally:
             self._access.repeatable_ts = 0
 
-    async def _run_planned(self, statements: list[Statement], bounds: list[BoundStatement], deadline: int) -> Results:
+    async def _run_planned(
+        self, statements: list[Statement], bound_statements: list[BoundStatement], deadline: int
+    ) -> Results:
         """Runs the planned statements. It first writes the buffered index entries, unless this call
         allows buffering."""
         outage = self._registry.gateway.host.disk_outage
-        if outage is not None and not all(bound.reads_only for bound in bounds):
+        if outage is not None and not all(bound.reads_only for bound in bound_statements):
             raise StoreError.of(outage)
-        self._access.allows_buffering = _allows_buffering(statements, bounds[0])
+        self._access.allows_buffering = _allows_buffering(statements, bound_statements[0])
         if self._access.buffered and not self._access.allows_buffering:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms
             await self._access.flush(deadline)
-        if bounds[0].kind != PlanKind.DDL:
+        if bound_statements[0].kind != PlanKind.DDL:
             return await self._execution(deadline).run_with_locks(
-                statements, self._now_us, self._on_planned, bounds, partial(replay, self._begin_ddl)
+                statements, self._now_us, self._on_planned, bound_statements, partial(replay, self._begin_ddl)
             )
-        self._on_planned(bounds)
+        self._on_planned(bound_statements)
         return await self._begin_ddl().run(statements, self._now_us, deadline)
 
     def _begin_ddl(self) -> TransactionalDdl:
@@ -366,14 +370,14 @@ class InteractiveTxn:
             self._ddl.on_planned = self._on_planned
         return self._ddl
 
-    def _on_planned(self, bounds: list[BoundStatement]) -> None:
+    def _on_planned(self, bound_statements: list[BoundStatement]) -> None:
         """Records the plans that are about to run. Raises a StoreError if they would take a forbidden lock."""
-        _refuse_catalog_locks(bounds)
-        refuse_locks_on_system_tables(bounds, self.user)
-        self._registry.gateway.statistics.current[self.txn] = bounds
-        self.record.add_plans(bounds)
-        if self._is_remote and bounds:
-            self._last_bound = bounds[0]
+        _refuse_catalog_locks(bound_statements)
+        refuse_locks_on_system_tables(bound_statements, self.user)
+        self._registry.gateway.statistics.current[self.txn] = bound_statements
+        self.record.add_plans(bound_statements)
+        if self._is_remote and bound_statements:
+            self._last_bound = bound_statements[0]
 
     def _on_executed(self, begun_us: int, results: Results | StoreError, has_declined: bool = False) -> None:
         """Counts the statements of a call, and answers it.
@@ -382,8 +386,8 @@ class InteractiveTxn:
         """
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
-        bounds = statistics.current.pop(self.txn, [])
-        self.last_bounds = [] if self._is_remote else bounds
+        bound_statements = statistics.current.pop(self.txn, [])
+        self.last_bound_statements = [] if self._is_remote else bound_statements
         now_us = self._host.env.clock_us()
         stopped = stopped_statement(results.info) if isinstance(results, StoreError) else None
         if stopped is not None and not self.is_done:
@@ -394,9 +398,11 @@ class InteractiveTxn:
         if not has_declined:
             self.record.waterfall.end(now_us)
         seconds = (now_us - begun_us) / 1e6
-        statistics.record_run(bounds, self.user, self.id, seconds, isinstance(results, StoreError), self.loops)
+        statistics.record_run(
+            bound_statements, self.user, self.id, seconds, isinstance(results, StoreError), self.loops
+        )
         if isinstance(results, StoreError):
-            statistics.record_abort(bounds, self.user)
+            statistics.record_abort(bound_statements, self.user)
         if self.is_done:
             return
         if isinstance(results, StoreError):
@@ -603,15 +609,15 @@ def _allows_buffering(statements: list[Statement], first: BoundStatement) -> boo
     if first.gathered is None:
         return first.is_direct
     plan = first.gathered.plan
-    return plan.bound_plan is not None or not (plan.runs_code or plan.sequences or plan.has_effects)
+    return plan.inline_plan is not None or not (plan.runs_code or plan.sequences or plan.has_effects)
 
 
-def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
+def _refuse_catalog_locks(bound_statements: list[BoundStatement]) -> None:
     """Raises NotSupported if a statement reads the catalog's table on `s0`, which is shard 0.
 
     A lock on the catalog would block all changes of tables for as long as the transaction is open.
     """
-    for number, bound in enumerate(bounds):
+    for number, bound in enumerate(bound_statements):
         if 0 in bound.fragments or (bound.gathered and any(id == CATALOG_TABLE for _, id, _ in bound.gathered.entries)):
             reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"
             raise NotSupported(f"{reason}: ask in a request of its own", statement=number)

@@ -111,7 +111,7 @@ class OneShotRequest:
         self.loops: LoopFinder | None = None  # of its SQL session
         self.read_id = ""  # its id in the list of running work, if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
-        self.bounds: list[BoundStatement] = []  # its planned statements
+        self.bound_statements: list[BoundStatement] = []  # its planned statements
         self.task: Task | None = None
         self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
         self.may_commit = True  # if not, a SELECT that writes or locks raises SelectWrites
@@ -131,7 +131,7 @@ class OneShotRequest:
         self._checking: Task | None = None  # merges and checks the rows once all shards have voted
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None  # the error of `cancel`
-        self._round: SingleRound | None = None  # what the newest attempt runs, if that is a bound write
+        self._round: SingleRound | None = None  # what the newest attempt runs, if that is an inline write
 
     def is_bulk(self) -> bool:
         """Returns whether it changes the schema, writes many rows, or is part of a load, a dump or a paged read."""
@@ -142,7 +142,7 @@ class OneShotRequest:
             if statement.is_copy or statement.page is not None:
                 return True
         if self.kind == RequestKind.WRITE:
-            for bound in self.bounds:
+            for bound in self.bound_statements:
                 if bound.kind == PlanKind.DDL:
                     return True
                 rows_written += bound.row_count
@@ -228,14 +228,14 @@ class OneShotRequest:
         self._now_us = now_us = self._host.clock_ms() * 1000
         if self._as_of is None:
             reads_latest = not self.request.max_staleness_ms and self._idempotency_key is None
-            self.bounds = await statements.plan(
+            self.bound_statements = await statements.plan(
                 self.request.statements, now_us, self.user, self._deadline, reads_latest=reads_latest
             )
         else:
             catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
         if self._needs_locks():
             if not self.may_commit:
-                gathered = self.bounds[0].gathered
+                gathered = self.bound_statements[0].gathered
                 may_write = gathered is not None and (gathered.plan.runs_code or bool(gathered.plan.sequences))
                 seed = self.request.statements[0].random_seed
                 raise SelectWrites(seed) if may_write else SelectLocks(seed)
@@ -244,9 +244,9 @@ class OneShotRequest:
             # Only a gathered plan can read this node's copy of the table, and `in_pages` asks for such a plan.
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)
             # The new plan is used only if its first table is still the same.
-            if bound.entry_ids[:1] == self.bounds[0].entry_ids[:1]:
-                bound.fragments = self.bounds[0].fragments  # in case the copy is lost
-                self.bounds = [bound]
+            if bound.entry_ids[:1] == self.bound_statements[0].entry_ids[:1]:
+                bound.fragments = self.bound_statements[0].fragments  # in case the copy is lost
+                self.bound_statements = [bound]
         return await self._read(catalog_ts)
 
     async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
@@ -266,7 +266,7 @@ class OneShotRequest:
             and self.kind == RequestKind.READ
         ):
             self._become_write(failure)
-        elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bounds):
+        elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bound_statements):
             await self._use_pages()
         elif reason is Reason.SNAPSHOT_TOO_OLD and request.max_staleness_ms:
             self.request = replace_fields(request, max_staleness_ms=0, read_only=True)
@@ -295,7 +295,7 @@ class OneShotRequest:
         self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
         first = self.request.statements[0]
         # A session reads a large result from its snapshot page by page, so that a dump needs no temporary files.
-        if self.kind == RequestKind.READ and len(self.bounds) == 1 and first.may_spool and first.page is None:
+        if self.kind == RequestKind.READ and len(self.bound_statements) == 1 and first.may_spool and first.page is None:
             first.page = PageRequest(PAGE_ROWS)
             self.request.read_only = True
             self.request.needs_snapshot_ts = True
@@ -308,7 +308,7 @@ class OneShotRequest:
         """
         request = self.request
         newest_ts = self._gateway.attempts.newest_ts
-        reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
+        reads_only = not request.conditions and all(bound.reads_only for bound in self.bound_statements)
         if request.session_token > newest_ts:
             message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
             raise BadRequest(f"{message}: it is not a token of this cluster", sqlstate="22023")
@@ -320,15 +320,15 @@ class OneShotRequest:
             message = "reads the past: every statement must be a SELECT, without read_only false and without a key"
             raise BadRequest(f"{which} {message}", sqlstate="25006")
         if needs_locks:
-            refuse_locks_on_system_tables(self.bounds, self.user)
+            refuse_locks_on_system_tables(self.bound_statements, self.user)
         return needs_locks
 
     # -- reading
 
     def _prefers_cache(self) -> bool:
         """Returns whether a single SELECT should read this node's copy of its table (table_cache.py)."""
-        is_fresh = len(self.bounds) == 1 and self._as_of is None
-        return is_fresh and self._gateway.table_cache.replaces_pushdown(self.bounds[0])
+        is_fresh = len(self.bound_statements) == 1 and self._as_of is None
+        return is_fresh and self._gateway.table_cache.replaces_pushdown(self.bound_statements[0])
 
     async def _fetch_spooled(self, page: PageRequest) -> Reply:
         """Answers with the next page of an earlier result, which some node keeps in temporary files."""
@@ -345,26 +345,26 @@ class OneShotRequest:
 
         If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
         plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
-        self.bounds = []
+        self.bound_statements = []
         needs_whole_catalog = any(
             statement.is_described or not statement.context.search_path for statement in self.request.statements
         )
         # Today's plans are tried first, because they are cached. Their error is final only if the schema is the same.
         try:
             if not needs_whole_catalog or self._gateway.catalog.changed_at <= ts:
-                self.bounds = await plan()
+                self.bound_statements = await plan()
         except StoreError as error:
             if error.info.retryable or self._gateway.catalog.changed_at <= ts:
                 raise
-        if not all(bound.reads_only for bound in self.bounds):
+        if not all(bound.reads_only for bound in self.bound_statements):
             return 0  # the caller refuses a write, whether or not its table existed then
-        if self.bounds and not self._is_planned_after(ts):
+        if self.bound_statements and not self._is_planned_after(ts):
             # A plan that relies on the whole catalog still runs as of `ts`, because that may change during the run.
-            return ts if any(bound.catalog >= 0 for bound in self.bounds) else 0
+            return ts if any(bound.catalog >= 0 for bound in self.bound_statements) else 0
         try:
-            self.bounds = await plan(ts)
+            self.bound_statements = await plan(ts)
         except BadRequest as error:
-            if not self.bounds or error.info.sqlstate != UNDEFINED_TABLE:
+            if not self.bound_statements or error.info.sqlstate != UNDEFINED_TABLE:
                 _explain_denial(error, ts)
                 raise
             message = f"{error} in the snapshot at {ts}, because it was created later; read at a later time"
@@ -382,12 +382,14 @@ class OneShotRequest:
         self.snapshot = snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         if request.held_locks:  # others may wait for its client, so its own waits need an id
             snapshot.txn = gateway.attempts.new_txn_id(gateway.attempts.choose_coordinator(), self.user)
-        snapshot.is_single_statement = len(self.bounds) == 1
+        snapshot.is_single_statement = len(self.bound_statements) == 1
         if not (request.needs_snapshot_ts or request.session_token or request.max_staleness_ms):
             snapshot.mode = ReadMode.LATEST
         roles = gateway.catalog.table(ROLES_ENTRY) if catalog_ts else None
         try:
-            results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(self.bounds)
+            results = await Executor(gateway, snapshot, self.user, self._deadline, catalog_ts).run(
+                self.bound_statements
+            )
         except StoreError as error:
             self._refuse_older_schema(snapshot.ts)
             self._refuse_newer_roles(roles)
@@ -399,7 +401,7 @@ class OneShotRequest:
         if not self.is_on_system_table():
             self._host.counts.add(Tally.READ)
         if self._as_of is not None:
-            rows = sum([bound.row_count for bound in self.bounds])
+            rows = sum([bound.row_count for bound in self.bound_statements])
             gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0], rows, snapshot.bytes_read)
         if self._as_of:
             ts = self._as_of.ts
@@ -427,7 +429,7 @@ class OneShotRequest:
         catalog = self._gateway.catalog
         if roles is None or not self.user or self._cancelled is not None or catalog.table(ROLES_ENTRY) == roles:
             return
-        if any(bound.gathered is not None and bound.gathered.plan.runs_code for bound in self.bounds):
+        if any(bound.gathered is not None and bound.gathered.plan.runs_code for bound in self.bound_statements):
             raise StalePlan(0)
 
     def _is_planned_after(self, ts: int) -> bool:
@@ -441,7 +443,7 @@ class OneShotRequest:
             bound.catalog >= 0
             or catalog.has_changed([*bound.entry_ids, *bound.granting_ids], ts)
             or catalog.had_any(bound.absent, ts)
-            for bound in self.bounds
+            for bound in self.bound_statements
         )
 
     # -- writing
@@ -465,14 +467,14 @@ class OneShotRequest:
         raise Restart(Reason.LOST_CONFLICT)
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
-        """Makes an attempt in the cheapest way that works: the shards run the statements as they are, or a bound plan
+        """Makes an attempt in the cheapest way that works: the shards run the statements as they are, or an inline plan
         takes a single round, or the statements run in steps.
         """
         self._round = None
-        is_ddl = self.bounds[0].kind == PlanKind.DDL
+        is_ddl = self.bound_statements[0].kind == PlanKind.DDL
         needs_steps = is_ddl or self._empties_table_on_commit() or self._must_search_snapshot()
-        if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bounds):
-            return await self._attempt(parts_of(self.bounds), None)
+        if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bound_statements):
+            return await self._attempt(parts_of(self.bound_statements), None)
         if not needs_steps and (outcome := await self._try_single_round()) is not None:
             return outcome
         outcome = await self._attempt({}, partial(self._run_in_steps, now_us))
@@ -485,13 +487,13 @@ class OneShotRequest:
     def _must_search_snapshot(self) -> bool:
         """Returns whether the shards would lock a range, which is not allowed below SERIALIZABLE (isolation.py)."""
         is_serializable = self.request.statements[0].isolation is Isolation.SERIALIZABLE
-        return not is_serializable and any(map(isolation.locks_pushed_range, self.bounds))
+        return not is_serializable and any(map(isolation.locks_pushed_range, self.bound_statements))
 
     def _empties_table_on_commit(self) -> bool:
         """Returns whether the request uses a temporary table with ON COMMIT DELETE ROWS."""
         if not self.request.statements[0].context.temp_schema:
             return False
-        tables = [self._gateway.catalog.table_of(id) for bound in self.bounds for id in bound.entry_ids]
+        tables = [self._gateway.catalog.table_of(id) for bound in self.bound_statements for id in bound.entry_ids]
         return any(table is not None and table.on_commit == OnCommit.DELETE_ROWS for table in tables)
 
     async def _run_in_steps(self, now_us: int, access: LockingAccess) -> None:
@@ -500,12 +502,12 @@ class OneShotRequest:
         self.ddl = None
         statements = self.request.statements
         execution = Executor(self._gateway, access, self.user, self._deadline)
-        if self.bounds[0].kind == PlanKind.DDL:
+        if self.bound_statements[0].kind == PlanKind.DDL:
             results = await self._begin_ddl(access).run(statements, now_us, self._deadline, is_whole_txn=True)
         else:
             on_planned = partial(self._on_planned, access.session.txn)
             replay_ddl = partial(replay, partial(self._begin_ddl, access))
-            results = await execution.run_with_locks(statements, now_us, on_planned, self.bounds, replay_ddl)
+            results = await execution.run_with_locks(statements, now_us, on_planned, self.bound_statements, replay_ddl)
         await self._before_commit(execution, now_us)
         if access.notices or access.fired_effects:
             results[-1] = extended(results[-1], access.notices, access.fired_effects)
@@ -524,21 +526,27 @@ class OneShotRequest:
             # id, so the next run gets the same values from its sequences.
             if (stopped := stopped_statement(error.info)) is not None:
                 error.info.statement = 0
-                stopped.drawn = self.bounds[0].drawn
+                stopped.drawn = self.bound_statements[0].drawn
             raise
         if self.ddl is not None:
             await self.ddl.before_commit(self._deadline)
 
     async def _try_single_round(self) -> AttemptOutcome | None:
-        """Tries to run and commit a bound INSERT or UPDATE in one round (single_round.py).
+        """Tries to run and commit an inline INSERT or UPDATE in one round (single_round.py).
 
         Returns None, before any attempt, if the request is not suited to that. A retry never is, and it is recognized
         by already having a priority, from this gateway or from its client. If the round has failed but steps may
         succeed, it raises Restart, unless the client does the retrying.
         """
-        bound = self.bounds[0]
+        bound = self.bound_statements[0]
         request = self.request
-        if bound.gathered is None or self._priority or len(self.bounds) > 1 or request.conditions or request.key:
+        if (
+            bound.gathered is None
+            or self._priority
+            or len(self.bound_statements) > 1
+            or request.conditions
+            or request.key
+        ):
             return None
         self._round = single = await single_round(self._gateway, bound, bound.gathered, self._deadline)
         if single is None:
@@ -562,11 +570,11 @@ class OneShotRequest:
         )
         return self._round is not None and error is not None and self._round.needs_steps(error)
 
-    def _on_planned(self, txn: bytes, bounds: list[BoundStatement]) -> None:
+    def _on_planned(self, txn: bytes, bound_statements: list[BoundStatement]) -> None:
         """Records the plans that the attempt `txn` is about to run in steps."""
-        refuse_locks_on_system_tables(bounds, self.user)
+        refuse_locks_on_system_tables(bound_statements, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
-            self.bounds = self._gateway.statistics.current[txn] = bounds
+            self.bound_statements = self._gateway.statistics.current[txn] = bound_statements
 
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py).
@@ -622,7 +630,7 @@ class OneShotRequest:
 
         The servers poll these tables, which must not look like the work of clients.
         """
-        return bool(self.bounds) and self.bounds[0].reserved_table.startswith(SYSTEM_PREFIX)
+        return bool(self.bound_statements) and self.bound_statements[0].reserved_table.startswith(SYSTEM_PREFIX)
 
     def _may_read(self, table: TableDef) -> bool:
         contexts = [statement.context for statement in self.request.statements if not statement.is_internal]
@@ -644,20 +652,20 @@ class OneShotRequest:
         first = self.request.statements[0]
         # The trace keeps the cluster's own routine work apart, so that it does not displace the attempts of users.
         is_routine = (
-            self.bounds[0].reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))
+            self.bound_statements[0].reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))
             or first.sql == CREATE_CANARY
             or first.appends_timestamp
         )
         self._record = self._host.trace.begin(
             txn, number, shards, self.request.statements, self._record, is_routine=is_routine
         )
-        self._gateway.statistics.current[txn] = self.bounds
-        self._record.add_plans(self.bounds)
+        self._gateway.statistics.current[txn] = self.bound_statements
+        self._record.add_plans(self.bound_statements)
         self._record.comment = self.comment
         # The request was planned before its first attempt.
         begun_us = self.begun_us if number == 1 else self._record.begun_us
         self._record.waterfall.begin(TimingKind.ONE_SHOT, "", begun_us)
-        self._record.waterfall.on_planned(text_of(self.bounds), self._record.begun_us - begun_us)
+        self._record.waterfall.on_planned(text_of(self.bound_statements), self._record.begun_us - begun_us)
         return self._record
 
     def _on_votes(self, rows: Rows, callback: Callable[[Any], None]) -> None:
@@ -682,7 +690,7 @@ class OneShotRequest:
     async def _merge(self, rows: Rows) -> Results:
         if self._round is not None:
             return [self._round.result(rows)]
-        return await self._gateway.statements.merge(self.bounds, rows, self.user, self._deadline)
+        return await self._gateway.statements.merge(self.bound_statements, rows, self.user, self._deadline)
 
     def _record_outcome(self, record: AttemptRecord, outcome: AttemptOutcome) -> None:
         """Records the end of an attempt for its trace, its status and the counters."""
@@ -707,7 +715,7 @@ class OneShotRequest:
                 code = error.info.code
                 message = error.info.message
             host.counts.abort(cause)
-            self._gateway.statistics.record_abort(self.bounds, self.user)
+            self._gateway.statistics.record_abort(self.bound_statements, self.user)
             host.trace.end(record, TxnState.ABORTED, code=code, cause=message)
             attempts.remember_outcome(record.txn, TxnState.ABORTED, message)
 
@@ -755,13 +763,15 @@ class OneShotRequest:
         except StoreError:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
         if load_ts := self.request.load_ts:
-            self._gateway.snapshots.on_batch(self.user, load_ts, self.request.statements[0], self.bounds[0].row_count)
+            self._gateway.snapshots.on_batch(
+                self.user, load_ts, self.request.statements[0], self.bound_statements[0].row_count
+            )
         return reply
 
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
         """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
         error = self._gateway.attempts.failure(outcome, self._may_read)[0]
-        add_sequence_effects(error, self.bounds)
+        add_sequence_effects(error, self.bound_statements)
         if self._needs_steps(outcome):
             error = TransactionAborted(NEEDS_STEPS, retryable=True)
         if self._cancelled is not None and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN:

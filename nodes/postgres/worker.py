@@ -279,7 +279,9 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             return binder
 
         prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
-        if spread := [at for at, bound in enumerate(prepared.bounds) if _spreads_values(self.statements[at], bound)]:
+        if spread := [
+            at for at, bound in enumerate(prepared.bound_statements) if _spreads_values(self.statements[at], bound)
+        ]:
             # Plan again, so that these statements are gathered. Such plans are not for the node's cache.
             statements = [
                 replace(statement, in_pages=True) if at in spread else statement
@@ -291,7 +293,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             is_long = len(self.statements[number].sql) > MAX_CACHED_CHARACTERS  # only its template can be kept
             if number in self.templates and (number in plans or is_long):
                 self._add_template(evaluator, prepared, number, binder.plan)
-        prepared.pack(same_plan_as if prepared.bounds else {})
+        prepared.pack(same_plan_as if prepared.bound_statements else {})
         return prepared
 
     def _add_template(self, evaluator: Evaluator, prepared: PreparedRequest, number: int, own: Plan) -> None:

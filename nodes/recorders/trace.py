@@ -88,9 +88,27 @@ class AttemptRecord:
     """
 
     __slots__ = (
-        "attempt", "begun_us", "cause", "code", "commit_ts", "ended_us", "remote_steps", "omitted", "retried_as",
-        "locks", "plans", "search_text", "shards", "state", "statements", "steps", "txn", "comment", "waterfall",
-        "databases", "_namespace_for",
+        "_namespace_for",
+        "attempt",
+        "begun_us",
+        "cause",
+        "code",
+        "comment",
+        "commit_ts",
+        "databases",
+        "ended_us",
+        "locks",
+        "omitted",
+        "plans",
+        "remote_steps",
+        "retried_as",
+        "search_text",
+        "shards",
+        "state",
+        "statements",
+        "steps",
+        "txn",
+        "waterfall",
     )  # fmt: skip
 
     def __init__(self, txn: bytes, attempt: int, shards: list[str], begun_us: int, namespace_for: NamespaceFor) -> None:
@@ -165,12 +183,12 @@ class AttemptRecord:
         else:
             self.statements.pop()
 
-    def add_plans(self, bounds: list[BoundStatement]) -> None:
+    def add_plans(self, bound_statements: list[BoundStatement]) -> None:
         """Records the plans of the statements that were added last."""
         # `first` is the position of the first of these statements. Those that were omitted get no plan.
-        first = len(self.statements) + self.omitted - len(bounds)
+        first = len(self.statements) + self.omitted - len(bound_statements)
         for position in range(max(first, 0), len(self.statements)):
-            self.plans[position] = bounds[position - first].outline
+            self.plans[position] = bound_statements[position - first].outline
 
     def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""
@@ -381,9 +399,13 @@ class TraceRecorder:
         return TraceStep(at_us, self.node, role, step, {name: _plain(name, value) for name, value in fields.items()})
 
 
-def text_of(bounds: list[BoundStatement]) -> str:
+def text_of(bound_statements: list[BoundStatement]) -> str:
     """Returns the text that stands for the statements of one request or call, which run together."""
-    return bounds[0].text if len(bounds) == 1 else f"{bounds[0].text} -- and {len(bounds) - 1} more"
+    return (
+        bound_statements[0].text
+        if len(bound_statements) == 1
+        else f"{bound_statements[0].text} -- and {len(bound_statements) - 1} more"
+    )
 
 
 def ballot_text(ballot: int) -> str:

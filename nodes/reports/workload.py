@@ -218,7 +218,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     texts = [without_password(statement.sql[:CHARACTERS_SHOWN]) for statement in statements]
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     listed.namespaces = tuple([driver.catalog.namespace_for(statement.context.database) for statement in statements])
-    listed.plans = [bound.outline for bound in request.bounds[:STATEMENTS_SHOWN]]
+    listed.plans = [bound.outline for bound in request.bound_statements[:STATEMENTS_SHOWN]]
     listed.rows_read = request.ddl.rows_read if request.ddl else 0
     listed.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
     listed.rows_written = request.locking.rows_written if request.locking else 0

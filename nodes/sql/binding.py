@@ -22,10 +22,10 @@ from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import (
     EXPLAIN_COLUMNS,
     MAX_INSERTED_ROWS,
-    BoundInsert,
     BoundStatement,
     GatherPlan,
     GatherStatement,
+    InlineInsert,
     InsertPlan,
     KeyRoute,
     MergePlan,
@@ -74,7 +74,7 @@ class ParameterEncoder:
     the texts that an SQL session sends.
     """
 
-    __slots__ = ("encoders", "readers", "names", "has_bytes")
+    __slots__ = ("encoders", "has_bytes", "names", "readers")
 
     def __init__(self, parameters: Sequence[str], names: list[str] | None, zone: str) -> None:
         self.encoders: list[Callable[[Value], Value]] = [types.encoder(name) for name in parameters]
@@ -178,11 +178,11 @@ class KeyRouter:
     __slots__ = (
         "every_shard",
         "intention",
+        "intention_lock",
         "is_narrow",
         "is_scan",
         "keys",
         "mode",
-        "intention_lock",
         "parts",
         "point",
         "single",
@@ -250,7 +250,7 @@ def _values_at(pool: Sequence[Value], positions: list[int]) -> list[Value]:
 class FixedShardRouter:
     """Routes to a fixed shard: the system shard for catalog tables, or any shard for a SELECT without a table."""
 
-    __slots__ = ("shard", "locks")
+    __slots__ = ("locks", "shard")
     point = False
     is_narrow = False
     is_scan = False
@@ -289,13 +289,13 @@ class SearchBinder:
         texts = search.whole if len(targets) == 1 else search.partial
         limit = -1
         offset = 0
-        if search.bounds is not None:
-            limit, offset = _bounds(search.bounds, pool)
+        if search.limit_positions is not None:
+            limit, offset = _limit_and_offset(search.limit_positions, pool)
             values = [*values, limit, offset]
-        # With `bounds`, the last two of the `values` are LIMIT and OFFSET.
+        # With `limit_positions`, the last two of the `values` are LIMIT and OFFSET.
         if len(targets) > 1 and search.merged.current:
             merge = MergePlan(merge.decode, search.merged.current, search.names, values[: search.merged.values])
-            if search.bounds is not None:
+            if search.limit_positions is not None:
                 # Only the merge can skip rows. So each shard returns its first LIMIT + OFFSET ones.
                 values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
         values = values[: texts.values]
@@ -337,7 +337,7 @@ class SearchBinder:
         return fragment
 
 
-def _bounds(positions: tuple[int, int], pool: list[Value]) -> tuple[int, int]:
+def _limit_and_offset(positions: tuple[int, int], pool: list[Value]) -> tuple[int, int]:
     """Returns (LIMIT or -1, OFFSET). Raises 2201W or 2201X for a negative value."""
     limit = pool[positions[0]] if positions[0] >= 0 else None
     offset = pool[positions[1]] if positions[1] >= 0 else None
@@ -437,17 +437,17 @@ def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
     Other plans stay as they are.
 
     The length tells how many values the INSERT takes from each sequence, so that no trial run has to count them. The
-    result lacks its bound plan if only PostgreSQL can evaluate these arrays.
+    result lacks its inline plan if only PostgreSQL can evaluate these arrays.
     """
-    bound_plan = plan.bound_plan
-    if isinstance(bound_plan, BoundInsert) and bound_plan.arrays:
-        counts = {len(values[position]) if isinstance(values[position], list) else 0 for position in bound_plan.arrays}
+    inline_plan = plan.inline_plan
+    if isinstance(inline_plan, InlineInsert) and inline_plan.arrays:
+        counts = {len(values[position]) if isinstance(values[position], list) else 0 for position in inline_plan.arrays}
         count = counts.pop()
         # PostgreSQL evaluates arrays that differ in length, are empty or no lists, or have several dimensions.
-        if counts or not count or any(list in map(type, values[position]) for position in bound_plan.arrays):
-            return replace(plan, bound_plan=None)
-        sequences = plan.sequences_for(count, is_bound=True)
-        return replace(plan, bound_plan=bound_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
+        if counts or not count or any(list in map(type, values[position]) for position in inline_plan.arrays):
+            return replace(plan, inline_plan=None)
+        sequences = plan.sequences_for(count, is_inline=True)
+        return replace(plan, inline_plan=inline_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
     return plan
 
 

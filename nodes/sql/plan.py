@@ -2,8 +2,8 @@
 
 PostgreSQL analyses a text once (nodes/postgres/planning/analysis.py). A `Plan` then says how the shards run the
 statement themselves (`pushdown`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may
-spare the shards a scan. A `BoundStatement` is a plan together with the values of one execution (binding.py). A
-`BoundPlan` is something else: the part of a gathered plan by which the gateway can do without PostgreSQL.
+spare the shards a scan. A `BoundStatement` is a plan together with the values of one execution (binding.py). An
+`InlinePlan` is the part of a gathered plan by which the gateway can do without PostgreSQL.
 
 A plan refers to values by their position in its *pool*: the parameters, the CLOCKS, and its constants. The *lock tree*
 has a table at its root, and below that the prefixes of its primary key (docs/architecture/transactions.md#locks).
@@ -79,7 +79,8 @@ class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     """Plans a SELECT, UPDATE or DELETE.
 
     A single shard runs `whole`. Several shards run `partial`, and the gateway runs `merged` over their rows, whose
-    columns are `names`. `bounds` has the pool positions of LIMIT and OFFSET (-1: absent), which become two more values.
+    columns are `names`. `limit_positions` has the pool positions of LIMIT and OFFSET (-1: absent), which become two
+    more values.
     """
 
     table: TableDef | None
@@ -89,7 +90,7 @@ class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     partial: ShardSql
     merged: ShardSql = msgspec.field(default_factory=ShardSql)
     names: tuple[str, ...] = ()
-    bounds: tuple[int, int] | None = None
+    limit_positions: tuple[int, int] | None = None
     locking: RowLocks | None = None
 
     @property
@@ -220,28 +221,28 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
         return self.key.detail
 
 
-MAX_INSERTED_ROWS = 50  # by a bound plan
+MAX_INSERTED_ROWS = 50  # by an inline plan
 MAX_COUNTED_ROWS = 50_000  # see `GatherPlan.sequences_for`
 
 
-class BoundPlan(msgspec.Struct, array_like=True, dict=True):
-    """The base of the plans by which the event loop runs a gathered statement without PostgreSQL (nodes/sql/bound/).
+class InlinePlan(msgspec.Struct, array_like=True, dict=True):
+    """The base of the plans by which the event loop runs a gathered statement without PostgreSQL (nodes/sql/inline/).
 
     It has a `__dict__`, in which a node caches what it has built to run the plan (`operators_of`).
     """
 
 
-class BoundSelect(BoundPlan, tag="select"):
+class InlineSelect(InlinePlan, tag="select"):
     """Plans a SELECT for the event loop.
 
-    The `query` runs over the rows that the plan's operators find (nodes/sql/bound/searches.py).
+    The `query` runs over the rows that the plan's operators find (nodes/sql/inline/searches.py).
     """
 
     query: ShardSql
-    folded: ShardSql  # see `BoundUpdate`
+    folded: ShardSql  # see `InlineUpdate`
 
 
-class BoundInsert(BoundPlan, tag="insert"):
+class InlineInsert(InlinePlan, tag="insert"):
     """Plans an INSERT for the event loop.
 
     The `query` computes `count` new rows, and returns those that satisfy NOT NULL and the CHECKs, each followed by the
@@ -260,7 +261,7 @@ class BoundInsert(BoundPlan, tag="insert"):
     arrays: list[int] = []
 
 
-class BoundUpdate(BoundPlan, tag="update"):
+class InlineUpdate(InlinePlan, tag="update"):
     """Plans an UPDATE of one row by its key, for the event loop.
 
     It holds the pieces of SQL with which the row's shard updates it, and tells what that means for indexes and foreign
@@ -276,20 +277,20 @@ class BoundUpdate(BoundPlan, tag="update"):
     opaque_changes: ShardSql  # the condition that a change needs PostgreSQL
     indexed_changes: ShardSql  # the condition that a change affects any index or foreign key
     indexes: list[int]  # the positions of the table's plain indexes
-    sized: list[int]  # see `BoundInsert`
+    sized: list[int]  # see `InlineInsert`
     tries_one_round: bool  # `indexed_changes` is probably false, so the UPDATE alone is tried first
 
 
-class BoundChange(BoundPlan, tag="change"):
+class InlineChange(InlinePlan, tag="change"):
     """Plans an UPDATE or a DELETE that searches its rows first, for the event loop.
 
     `search` returns each of the rows, followed by its new version unless the statement `is_delete`. `returning` runs
-    over the new versions, or the deleted rows. `indexes` and `sized` are as in `BoundUpdate`.
+    over the new versions, or the deleted rows. `indexes` and `sized` are as in `InlineUpdate`.
     """
 
-    search: BoundSelect
+    search: InlineSelect
     is_delete: bool
-    returning: BoundSelect | None
+    returning: InlineSelect | None
     indexes: list[int]
     sized: list[int]
 
@@ -316,7 +317,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
     - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
-    - With a `bound_plan`, the event loop tries to evaluate it first.
+    - With an `inline_plan`, the event loop tries to evaluate it first.
     """
 
     sql: str
@@ -336,7 +337,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     reads_catalogs: bool = False
     times: TimeSettings = DEFAULT_TIMES
     projections: dict[int, tuple[int, ...]] = {}
-    bound_plan: BoundSelect | BoundInsert | BoundUpdate | BoundChange | None = None
+    inline_plan: InlineSelect | InlineInsert | InlineUpdate | InlineChange | None = None
     context: StatementContext = DEFAULT_CONTEXT
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
@@ -348,14 +349,14 @@ class GatherPlan(msgspec.Struct, array_like=True):
     time_input: TimeInput = TimeInput.NONE
     volatile_reads: list[int] = []  # the ids of the tables that its volatile routines may have read; known after a run
 
-    def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
+    def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
-        `unnest`. `is_bound` says that a bound plan runs it.
+        `unnest`. `is_inline` says that an inline plan runs it.
 
-        Without these numbers, a trial run must first count the values. A small INSERT without a bound plan keeps that
+        Without these numbers, a trial run must first count the values. A small INSERT without an inline plan keeps that
         run, so that an error uses up as few values as in PostgreSQL. So does one of over MAX_COUNTED_ROWS rows.
         """
-        if not self.draws_per_row or not (is_bound or MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS):
+        if not self.draws_per_row or not (is_inline or MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS):
             return self.sequences
         return [
             (sequence, self.draws_per_row[position] * row_count)
@@ -637,7 +638,7 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     `pack` removes the repeats, and `same_plan_as` maps each such statement to the first one that has its plan.
     """
 
-    bounds: list[BoundStatement]
+    bound_statements: list[BoundStatement]
     error: ErrorInfo | None = None
     may_be_stale: bool = False
     plans: dict[int, msgspec.Raw] = {}
@@ -647,7 +648,7 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     def pack(self, same_plan_as: dict[int, int]) -> None:
         """Removes the columns and the gathered plan from each statement whose number is a key of `same_plan_as`."""
         self.same_plan_as = same_plan_as
-        for bound in [self.bounds[number] for number in same_plan_as]:
+        for bound in [self.bound_statements[number] for number in same_plan_as]:
             bound.columns = ()
             if bound.gathered is not None:
                 bound.gathered.plan = GatherPlan("", [])
@@ -655,7 +656,9 @@ class PreparedRequest(msgspec.Struct, array_like=True):
 
     def unpack(self) -> None:
         """Restores what `pack` has removed."""
-        for bound, first in [(self.bounds[number], self.bounds[first]) for number, first in self.same_plan_as.items()]:
+        for bound, first in [
+            (self.bound_statements[number], self.bound_statements[first]) for number, first in self.same_plan_as.items()
+        ]:
             bound.columns = first.columns
             if bound.gathered is not None and first.gathered is not None:
                 bound.gathered.plan = first.gathered.plan

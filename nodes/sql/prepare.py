@@ -241,15 +241,15 @@ def prepare(
     `binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
     returned in the result; only BudgetExceeded is raised.
     """
-    bounds: list[BoundStatement] = []
+    bound_statements: list[BoundStatement] = []
     for number, statement in enumerate(statements):
         try:
-            bounds.append(_bind(number, statement, binder_of(number), shards, now_us))
-            if (bounds[number].kind == PlanKind.DDL) != (bounds[0].kind == PlanKind.DDL):
+            bound_statements.append(_bind(number, statement, binder_of(number), shards, now_us))
+            if (bound_statements[number].kind == PlanKind.DDL) != (bound_statements[0].kind == PlanKind.DDL):
                 raise _mixed_ddl_error()
         except StoreError as error:
             # A query that follows a schema change cannot find what that would create.
-            follows_ddl = bool(bounds) and bounds[0].kind == PlanKind.DDL
+            follows_ddl = bool(bound_statements) and bound_statements[0].kind == PlanKind.DDL
             reported = _mixed_ddl_error() if follows_ddl and error.info.sqlstate in _UNDEFINED else error
             reported.info.statement = number
             return PreparedRequest([], reported.info, may_be_stale(reported))
@@ -257,7 +257,7 @@ def prepare(
             raise
         except Exception as error:  # a statement that triggers a planner bug must not crash the node
             return PreparedRequest([], internal_error(error).info)
-    return PreparedRequest(bounds)
+    return PreparedRequest(bound_statements)
 
 
 def _mixed_ddl_error() -> NotSupported:
@@ -365,9 +365,9 @@ def check_reserved_table(reserved_table: str, user: int) -> None:
         raise BadRequest(message, sqlstate="42501")
 
 
-def refuse_locks_on_system_tables(bounds: list[BoundStatement], user: int) -> None:
+def refuse_locks_on_system_tables(bound_statements: list[BoundStatement], user: int) -> None:
     """Raises NotSupported if a user reads one of COORDINATION_TABLES. Call it for statements that take locks."""
-    for number, bound in enumerate(bounds):
+    for number, bound in enumerate(bound_statements):
         if user and bound.unlockable_table:
             message = f"a read of {bound.unlockable_table} that takes locks, because it would stop everybody else"
             raise NotSupported(f"{message}: ask in a read-only transaction", statement=number)

@@ -87,7 +87,7 @@ class TimeBudget:
 
 
 LOOP_BUDGET = TimeBudget(time.thread_time)
-"""The gateway uses this budget to evaluate expressions and bound plans, and to merge rows. It counts CPU time,
+"""The gateway uses this budget to evaluate expressions and inline plans, and to merge rows. It counts CPU time,
 or else a busy machine would move short work to the workers, and so become busier."""
 
 

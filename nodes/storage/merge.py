@@ -24,17 +24,17 @@ from txstore.protocol.quoting import quote
 from txstore.protocol.requests import Result, Value
 
 
-def results_of(bounds: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
+def results_of(bound_statements: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
     """Returns each statement's result from the shards' rows, and sets its `rows_read`.
 
     `rows` maps a shard's name, such as `s1`, to the results of its fragments, in the order of the statements. Raises
     StoreError for the first statement that fails or misses its `expect_rows`, and BudgetExceeded if merging takes too
     long for the event loop.
     """
-    rows_by_statement: list[dict[int, ShardRows]] = [{} for _ in bounds]
+    rows_by_statement: list[dict[int, ShardRows]] = [{} for _ in bound_statements]
     remaining = {shard: iter(shard_rows) for shard, shard_rows in rows.items()}
     results = []
-    for number, bound in enumerate(bounds):
+    for number, bound in enumerate(bound_statements):
         bound.rows_read = 0
         for shard in bound.fragments:
             answer = next(remaining[f"s{shard}"])

@@ -78,7 +78,7 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
 
     result_type: ClassVar[Any] = tuple[msgspec.Raw, list[tuple[int, int]]]  # results and counts
 
-    bounds: list[BoundStatement]
+    bound_statements: list[BoundStatement]
     rows: dict[str, msgspec.Raw]
 
     def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[tuple[int, int]]]:
@@ -87,14 +87,14 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
         The results are one encoded list. If the client uses JSON, they are a list of Results instead, in which the
         large ones are already JSON text.
         """
-        results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
+        results = results_of(self.bound_statements, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded = msgspec.msgpack.encode(results)
-        counts = [(result.row_count, self.bounds[number].rows_read) for number, result in enumerate(results)]
+        counts = [(result.row_count, self.bound_statements[number].rows_read) for number, result in enumerate(results)]
         if len(encoded) > MAX_BYTES:
             raise results_too_large()
-        if not any(bound.from_json for bound in self.bounds):
+        if not any(bound.from_json for bound in self.bound_statements):
             return msgspec.Raw(encoded), counts
-        pairs = zip(self.bounds, results, strict=True)
+        pairs = zip(self.bound_statements, results, strict=True)
         return [large_as_text(result) if bound.from_json else result for bound, result in pairs], counts
 
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from nodes.gateway.execution import isolation, shard_reads
-from nodes.sql.bound import evaluation
+from nodes.sql.inline import evaluation
 from tests.sim.family import ADD, SUM, Family
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
 from tests.support.tiers import long

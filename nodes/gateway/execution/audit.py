@@ -46,7 +46,9 @@ async def log_grants(txn: SchemaTxn, origin: Origin, authors: set[int], deadline
         origin = replace(origin, by=user.name)
     now_ms = gateway.host.clock_ms()
     insert = audit.insert_statement(changes, origin, datetime.fromtimestamp(now_ms / 1000, UTC), gateway.host.rng)
-    await Executor(gateway, txn.access, 0, deadline).run_with_locks([insert], now_ms * 1000, lambda bounds: None)
+    await Executor(gateway, txn.access, 0, deadline).run_with_locks(
+        [insert], now_ms * 1000, lambda bound_statements: None
+    )
 
 
 def _are_hidden(entries: list[TableDef], committed: list[TableDef]) -> bool:

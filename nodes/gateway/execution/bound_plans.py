@@ -1,4 +1,4 @@
-"""Sends the rounds of a bound plan to the shards (nodes/sql/bound/).
+"""Sends the rounds of a bound plan to the shards (nodes/sql/inline/).
 
 A *bound plan* lets the gateway's event loop evaluate a small gathered statement itself, without a worker process and
 PostgreSQL. gathering.py and the known statements try it first. It *falls back* to PostgreSQL if it fails, takes too
@@ -21,13 +21,13 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import try_inline
 from nodes.postgres.execution.evaluation import GatherResult
-from nodes.sql.bound.evaluation import NeedsPostgres, PlanRun
-from nodes.sql.bound.searches import SelectRun, search_operators
-from nodes.sql.bound.writes import ChangeRun, InsertRun, UpdateRun
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BoundChange, BoundInsert, BoundSelect, BoundStatement, BoundUpdate, GatherStatement
+from nodes.sql.inline.evaluation import NeedsPostgres, PlanRun
+from nodes.sql.inline.searches import SelectRun, search_operators
+from nodes.sql.inline.writes import ChangeRun, InsertRun, UpdateRun
+from nodes.sql.plan import BoundStatement, GatherStatement, InlineChange, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
@@ -45,7 +45,7 @@ UNIQUE_VIOLATION = "23505"
 VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
 
 
-async def run_bound_plan(
+async def run_inline_plan(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> GatherResult | None:
     """Runs the statement by its bound plan. Returns None if it has none, or if that falls back.
@@ -62,21 +62,21 @@ async def run_bound_plan(
 async def finished_run(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> PlanRun | None:
-    """Works like `run_bound_plan`, but returns the finished run, whose rows are not encoded."""
-    plan = None if bound.is_explained or gathered.page is not None else gathered.plan.bound_plan
+    """Works like `run_inline_plan`, but returns the finished run, whose rows are not encoded."""
+    plan = None if bound.is_explained or gathered.page is not None else gathered.plan.inline_plan
     access = reads.access
     # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). A bound SELECT
     # cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may lack.
     in_snapshot = reads.searches is not None
     run: PlanRun | None = None
-    if isinstance(plan, BoundSelect) and not in_snapshot:
+    if isinstance(plan, InlineSelect) and not in_snapshot:
         run = await _search(reads, plan, SelectRun(plan, gathered, context))
-    elif isinstance(plan, BoundInsert) and isinstance(access, LockingAccess):
+    elif isinstance(plan, InlineInsert) and isinstance(access, LockingAccess):
         run = await _insert(gateway, reads, access, context, bound, gathered, plan)
-    elif isinstance(plan, BoundUpdate) and not in_snapshot:
+    elif isinstance(plan, InlineUpdate) and not in_snapshot:
         update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, context))
         run = None if update is None else await _try_run(reads, update)
-    elif isinstance(plan, BoundChange):
+    elif isinstance(plan, InlineChange):
         context = msgspec.structs.replace(context, at_snapshot=in_snapshot)
         run = await _search(reads, plan.search, ChangeRun(plan, gathered, context))
     return run
@@ -84,13 +84,13 @@ async def finished_run(
 
 async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:
     """Returns the rows of a SELECT that has a bound plan, or None if that falls back."""
-    plan = gathered.plan.bound_plan
-    assert isinstance(plan, BoundSelect), "a known read has a bound plan"
+    plan = gathered.plan.inline_plan
+    assert isinstance(plan, InlineSelect), "a known read has a bound plan"
     run = await _search(reads, plan, SelectRun(plan, gathered, context))
     return None if run is None else run.result
 
 
-async def _search(reads: ShardReads, search: BoundSelect, run: PlanRun) -> PlanRun | None:
+async def _search(reads: ShardReads, search: InlineSelect, run: PlanRun) -> PlanRun | None:
     """Runs a plan that searches rows, unless its latest runs have all fallen back. Returns None after a fallback."""
     if (operators := try_inline(0, partial(search_operators, run.gathered.plan, search))) is None:
         return None
@@ -107,7 +107,7 @@ async def _insert(
     context: ReadContext,
     bound: BoundStatement,
     gathered: GatherStatement,
-    plan: BoundInsert,
+    plan: InlineInsert,
 ) -> PlanRun | None:
     """Draws the values of the sequences, and runs a bound INSERT. Returns None after a fallback.
 
@@ -188,7 +188,7 @@ def drawn_values(gathered: GatherStatement) -> list[Effect]:
     """Returns the last value that a bound INSERT has taken from each sequence, in the order of its draws."""
     plan = gathered.plan
     effects = list[Effect]()
-    draws = plan.bound_plan.draws if isinstance(plan.bound_plan, BoundInsert) else []
+    draws = plan.inline_plan.draws if isinstance(plan.inline_plan, InlineInsert) else []
     # Each sequence appears once, at the place of its last draw: [0, 1, 0] becomes [1, 0].
     for position in list(dict.fromkeys(draws[::-1]))[::-1]:
         sequence, count = plan.sequences[position]

@@ -73,12 +73,14 @@ def has_last_writes(gateway: Services, access: LockingAccess) -> bool:
     return bool(access.events or _notified(access) or emptying_statements(gateway, access))
 
 
-def add_sequence_effects(error: StoreError, bounds: list[BoundStatement]) -> None:
+def add_sequence_effects(error: StoreError, bound_statements: list[BoundStatement]) -> None:
     """Adds the statements' nextval and setval to a ConstraintViolation, for their SQL session.
 
     The shards check constraints after the evaluation, whose values of sequences still count for `currval`.
     """
-    effects = [effect for bound in bounds if bound.gathered and bound.gathered.session for effect in bound.effects]
+    effects = [
+        effect for bound in bound_statements if bound.gathered and bound.gathered.session for effect in bound.effects
+    ]
     if isinstance(error, ConstraintViolation) and (
         drawn := [effect for effect in effects if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL)]
     ):

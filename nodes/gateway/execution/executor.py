@@ -77,12 +77,15 @@ Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]
 
 
 class _LockingRun:
-    """Holds what changes between the runs of statements under locks. `bounds` is empty until they are planned."""
+    """Holds what changes between the runs of statements under locks. `bound_statements` is empty until they are
+    planned."""
 
-    def __init__(self, access: LockingAccess, statements: list[Statement], bounds: list[BoundStatement] | None) -> None:
+    def __init__(
+        self, access: LockingAccess, statements: list[Statement], bound_statements: list[BoundStatement] | None
+    ) -> None:
         self.access = access
         self.statements = statements
-        self.bounds = bounds or []
+        self.bound_statements = bound_statements or []
         self.search = Search.UNDER_LOCKS  # how the current run finds its rows
         self.abandoned: list[Search] = []  # the ways that have failed
 
@@ -94,7 +97,10 @@ class _LockingRun:
         """
         if not isinstance(failure, StoreError):
             return True
-        return needs_pages(failure, self.statements, self.bounds) and self.access.session.state != SessionState.DONE
+        return (
+            needs_pages(failure, self.statements, self.bound_statements)
+            and self.access.session.state != SessionState.DONE
+        )
 
 
 class Executor:
@@ -114,46 +120,50 @@ class Executor:
         self._may_replay = False  # whether code may change the schema
         self._recorded: list[Replayed] = []  # the statements to replay if it has done so (replay.py)
 
-    async def run(self, bounds: list[BoundStatement]) -> Results:
+    async def run(self, bound_statements: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
-        if all(bound.is_direct for bound in bounds):
-            return await self._direct(bounds)
+        if all(bound.is_direct for bound in bound_statements):
+            return await self._direct(bound_statements)
         if isinstance(self._access, SnapshotAccess):
             self._access.mode = ReadMode.MULTI_ROUND
         # If the batch runs again, its later statements must not reuse the values that they have drawn before, because
         # an earlier statement may call setval.
-        for later in bounds[1:]:
+        for later in bound_statements[1:]:
             if later.gathered is not None:
                 later.gathered.drawn = []
         results: list[Result | msgspec.Raw] = []
         size = 0
         # Neighbouring direct statements share a round. Every other statement runs alone.
-        for is_direct, batch in groupby(bounds, lambda bound: bound.is_direct):
+        for is_direct, batch in groupby(bound_statements, lambda bound: bound.is_direct):
             for group in [list(batch)] if is_direct else [[bound] for bound in batch]:
                 number = len(results)
                 try:
                     group_results = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
                 except StoreError as error:
                     error.info.statement = error.info.statement if len(group) > 1 else number
-                    add_sequence_effects(error, bounds)
+                    add_sequence_effects(error, bound_statements)
                     raise
                 results += _split(group_results) if isinstance(group_results, msgspec.Raw) else group_results
                 size += (
-                    sum(len(msgspec.msgpack.encode(result)) for result in results[number:]) if len(bounds) > 1 else 0
+                    sum(len(msgspec.msgpack.encode(result)) for result in results[number:])
+                    if len(bound_statements) > 1
+                    else 0
                 )
                 if size > MAX_BYTES:
                     raise results_too_large()
         return results
 
-    async def _direct(self, bounds: list[BoundStatement]) -> Results:
+    async def _direct(self, bound_statements: list[BoundStatement]) -> Results:
         """Runs direct statements in one round, and merges their rows."""
-        return await self._gateway.statements.merge(bounds, await self._on_shards(bounds), self._user, self._deadline)
+        return await self._gateway.statements.merge(
+            bound_statements, await self._on_shards(bound_statements), self._user, self._deadline
+        )
 
-    async def _on_shards(self, bounds: list[BoundStatement]) -> Rows:
+    async def _on_shards(self, bound_statements: list[BoundStatement]) -> Rows:
         """Runs the statements' fragments, and returns the shards' rows. It tells the table cache of a single SELECT."""
-        rows = await self._access.run(parts_of(bounds), self._deadline)
-        if len(bounds) == 1 and isinstance(self._access, SnapshotAccess) and self._access.can_restart:
-            self._gateway.table_cache.record_pushdown(bounds[0], rows, self._user)
+        rows = await self._access.run(parts_of(bound_statements), self._deadline)
+        if len(bound_statements) == 1 and isinstance(self._access, SnapshotAccess) and self._access.can_restart:
+            self._gateway.table_cache.record_pushdown(bound_statements[0], rows, self._user)
         return rows
 
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
@@ -260,13 +270,14 @@ class Executor:
         statements: list[Statement],
         now_us: int,
         on_planned: Callable[[list[BoundStatement]], None],
-        bounds: list[BoundStatement] | None = None,
+        bound_statements: list[BoundStatement] | None = None,
         replay: Replay | None = None,
     ) -> Results:
         """Runs statements in a transaction, and plans them again if a table has changed or a write needs pages.
 
-        `now_us` is the time that now() shows. `on_planned` gets each plan before it runs. `bounds` is the first one, if
-        the caller has it. Without `replay`, code may not change the schema. Raises the StoreError for the client.
+        `now_us` is the time that now() shows. `on_planned` gets each plan before it runs. `bound_statements` is the
+        first one, if the caller has it. Without `replay`, code may not change the schema. Raises the StoreError for the
+        client.
         """
         access = self._access
         assert isinstance(access, LockingAccess), "only steps can be undone"
@@ -274,7 +285,7 @@ class Executor:
         access.note_context(statements[0].context)
         self._running = statements[0]
         self._may_replay = replay is not None and len(statements) == 1
-        work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
+        work = partial(self._plan_and_run, access, statements, now_us, on_planned, bound_statements)
         try:
             if statements[0].fires_triggers:
                 return [await self._fire_at_commit(access)]
@@ -297,9 +308,9 @@ class Executor:
         statements: list[Statement],
         now_us: int,
         on_planned: Callable[[list[BoundStatement]], None],
-        bounds: list[BoundStatement] | None,
+        bound_statements: list[BoundStatement] | None,
     ) -> Results:
-        run = _LockingRun(access, statements, bounds)
+        run = _LockingRun(access, statements, bound_statements)
         return await with_restarts(
             partial(self._run_once, run, now_us, on_planned), partial(self._prepare_restart, run)
         )
@@ -309,23 +320,25 @@ class Executor:
     ) -> Results:
         """Plans the statements if necessary, chooses how they find their rows, and runs them."""
         access = run.access
-        if not run.bounds:
+        if not run.bound_statements:
             planner = self._gateway.statements
-            run.bounds = await planner.plan(run.statements, now_us, self._user, self._deadline, 0, access.catalog)
-        bounds = run.bounds
-        on_planned(bounds)
+            run.bound_statements = await planner.plan(
+                run.statements, now_us, self._user, self._deadline, 0, access.catalog
+            )
+        bound_statements = run.bound_statements
+        on_planned(bound_statements)
         self._recorded = []
-        run.search = isolation.choose_search(run.statements[0].isolation, bounds, run.abandoned)
+        run.search = isolation.choose_search(run.statements[0].isolation, bound_statements, run.abandoned)
         if run.search is Search.UNDER_LOCKS:
-            return await self._under_locks(access, bounds)
-        if all(map(isolation.is_plain_query, bounds)):
-            return await self._query(access, bounds)
+            return await self._under_locks(access, bound_statements)
+        if all(map(isolation.is_plain_query, bound_statements)):
+            return await self._query(access, bound_statements)
         if run.search is Search.BY_KEY:
-            return await self._by_key(access, bounds[0])
+            return await self._by_key(access, bound_statements[0])
         # Only a gathered plan can search a snapshot, and the restart in pages makes one.
-        if not run.statements[0].in_pages and any(map(_lacks_gathered_plan, bounds)):
+        if not run.statements[0].in_pages and any(map(_lacks_gathered_plan, bound_statements)):
             raise Restart(Reason.TOO_LARGE)
-        return await self._search_snapshot(access, bounds)
+        return await self._search_snapshot(access, bound_statements)
 
     async def _prepare_restart(self, run: _LockingRun, reason: Reason, failure: Exception) -> bool:
         """Makes the next run ready, and returns whether there should be one (see `with_restarts`)."""
@@ -341,15 +354,15 @@ class Executor:
             run.statements = in_pages(run.statements)
         else:
             return False
-        run.bounds = []
+        run.bound_statements = []
         return True
 
-    async def _under_locks(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
+    async def _under_locks(self, access: LockingAccess, bound_statements: list[BoundStatement]) -> Results:
         """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
-        if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
-            return await self._direct(bounds)
+        if all(bound.is_direct for bound in bound_statements):  # a single step that fails undoes itself
+            return await self._direct(bound_statements)
         with access.atomic():
-            return await access.with_verified_errors(self.run(bounds), self._deadline)
+            return await access.with_verified_errors(self.run(bound_statements), self._deadline)
 
     async def _by_key(self, access: LockingAccess, bound: BoundStatement) -> Results:
         """Runs a statement that names the keys of its rows, and keeps only the locks of rows that it uses.
@@ -375,25 +388,27 @@ class Executor:
             await access.release_statement(self._deadline)
         return results
 
-    async def _search_snapshot(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
+    async def _search_snapshot(self, access: LockingAccess, bound_statements: list[BoundStatement]) -> Results:
         """Runs statements that find their rows in a snapshot, and lock only those that they change or choose."""
-        has_several_queries = len(bounds) > 1 or bounds[0].constraints is not None
-        for bound in bounds:
+        has_several_queries = len(bound_statements) > 1 or bound_statements[0].constraints is not None
+        for bound in bound_statements:
             if (gathered := bound.gathered) is not None:
                 bound.fragments = {}  # they would lock what they search
                 has_several_queries |= gathered.plan.runs_code
                 # The seed is fixed here, so that a run in a new snapshot gets the same random values.
                 gathered.random_seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
-        return await self._in_snapshot(access, partial(self._run_with_same_values, bounds), has_several_queries)
+        return await self._in_snapshot(
+            access, partial(self._run_with_same_values, bound_statements), has_several_queries
+        )
 
-    async def _run_with_same_values(self, bounds: list[BoundStatement]) -> Results:
+    async def _run_with_same_values(self, bound_statements: list[BoundStatement]) -> Results:
         """Works like `run`, but code that runs again in a new snapshot takes the values of sequences that it has
         already drawn under its locks.
         """
-        first = bounds[0]
-        if first.drawn and first.gathered is not None and len(bounds) == 1:
+        first = bound_statements[0]
+        if first.drawn and first.gathered is not None and len(bound_statements) == 1:
             first.gathered.unused = first.drawn
-        return await self.run(bounds)
+        return await self.run(bound_statements)
 
     async def _in_snapshot(
         self, access: LockingAccess, work: Callable[[], Awaitable[T]], has_several_queries: bool
@@ -410,22 +425,26 @@ class Executor:
         finally:
             self._searches = None
 
-    async def _query(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
+    async def _query(self, locking: LockingAccess, bound_statements: list[BoundStatement]) -> Results:
         """Runs plain queries in a transaction below SERIALIZABLE, without new locks.
 
         A query that can meet no write of its transaction is an ordinary read, and may use the cached tables.
         """
-        if all(bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in bounds):
-            return await self._direct(bounds)  # its own rows are the same in every snapshot, and need no new lock
+        if all(
+            bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in bound_statements
+        ):
+            return await self._direct(
+                bound_statements
+            )  # its own rows are the same in every snapshot, and need no new lock
         snapshot = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).begin()
         access: ShardAccess = snapshot
-        if any(map(locking.has_written_for, bounds)):
+        if any(map(locking.has_written_for, bound_statements)):
             access = TxnSnapshotAccess(snapshot, locking)
         elif not snapshot.ts:
-            snapshot.is_single_statement = len(bounds) == 1
+            snapshot.is_single_statement = len(bound_statements) == 1
             snapshot.mode = ReadMode.LATEST
         try:
-            return await Executor(self._gateway, access, self._user, self._deadline).run(bounds)
+            return await Executor(self._gateway, access, self._user, self._deadline).run(bound_statements)
         finally:
             locking.snapshot = None
 
@@ -474,10 +493,10 @@ class Executor:
             raise table_changed() from None
         notifying = await notifying_statements(self._gateway, access, self._deadline)
         for last_writes in filter(None, [emptying_statements(self._gateway, access), notifying]):
-            await self.run_with_locks(last_writes, now_us, lambda bounds: None)
+            await self.run_with_locks(last_writes, now_us, lambda bound_statements: None)
         try:
             if conditions:
-                await self.run_with_locks(conditions, now_us, lambda bounds: None)
+                await self.run_with_locks(conditions, now_us, lambda bound_statements: None)
         except StoreError as error:
             failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
             error.info.statement = -1
@@ -489,14 +508,15 @@ def _lacks_gathered_plan(bound: BoundStatement) -> bool:
     return bound.gathered is None and isolation.has_pushed_search(bound)
 
 
-def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:
+def needs_pages(error: StoreError, statements: list[Statement], bound_statements: list[BoundStatement]) -> bool:
     """Returns whether the shards have refused a statement that may succeed if PostgreSQL runs it, page by page.
 
     That includes an UPDATE whose row is too large. In pages, it also empties the dropped columns, whose values still
     take room in the row.
     """
     has_search = any(
-        bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments for bound in bounds
+        bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments
+        for bound in bound_statements
     )
     is_too_large = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
     return is_too_large and has_search and not all(statement.in_pages for statement in statements)

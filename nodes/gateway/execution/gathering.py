@@ -38,7 +38,7 @@ from nodes.core.limits import is_overflow
 from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.authorization.cursors import seal, unseal
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.gateway.execution.bound_plans import run_bound_plan
+from nodes.gateway.execution.bound_plans import run_inline_plan
 from nodes.gateway.execution.effects import earlier_effects, record_effects
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
@@ -195,7 +195,7 @@ class GatherExecutor:
         run the statement.
         """
         access = self._reads.access
-        result = await run_bound_plan(self._gateway, self._reads, self._context, self._bound, self._gathered)
+        result = await run_inline_plan(self._gateway, self._reads, self._context, self._bound, self._gathered)
         if result is not None:
             self._checks += result.checks
             return result

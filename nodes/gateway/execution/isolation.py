@@ -22,7 +22,7 @@ from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSna
 from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, PlanKind
+from nodes.sql.plan import BoundStatement, InlineInsert, InlineUpdate, PlanKind
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
 
@@ -40,16 +40,16 @@ class Search(Enum):
     UNDER_LOCKS = auto()  # it locks all that it searches
 
 
-def choose_search(level: Isolation, bounds: list[BoundStatement], abandoned: list[Search]) -> Search:
+def choose_search(level: Isolation, bound_statements: list[BoundStatement], abandoned: list[Search]) -> Search:
     """Returns the way for the next run of the statements, given those that have been `abandoned`."""
-    gathered = bounds[0].gathered
+    gathered = bound_statements[0].gathered
     is_paged = gathered is not None and gathered.page is not None
     # The pages of a result are separate calls, which fit together only under locks.
     if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
         return Search.UNDER_LOCKS
-    if len(bounds) == 1 and _only_adds_rows(bounds[0]):
+    if len(bound_statements) == 1 and _only_adds_rows(bound_statements[0]):
         return Search.UNDER_LOCKS
-    if len(bounds) == 1 and not abandoned and searches_by_key(bounds[0]):
+    if len(bound_statements) == 1 and not abandoned and searches_by_key(bound_statements[0]):
         return Search.BY_KEY
     return Search.IN_SNAPSHOT
 
@@ -60,7 +60,7 @@ def _only_adds_rows(bound: BoundStatement) -> bool:
         return False
     gathered = bound.gathered
     return gathered is None or (
-        isinstance(gathered.plan.bound_plan, BoundInsert) and not gathered.plan.resolves_conflicts
+        isinstance(gathered.plan.inline_plan, InlineInsert) and not gathered.plan.resolves_conflicts
     )
 
 
@@ -76,7 +76,7 @@ def is_plain_query(bound: BoundStatement) -> bool:
 def searches_by_key(bound: BoundStatement) -> bool:
     """Returns whether the statement searches rows, but locks no range."""
     if bound.gathered is not None:
-        return isinstance(bound.gathered.plan.bound_plan, BoundUpdate)
+        return isinstance(bound.gathered.plan.inline_plan, InlineUpdate)
     return has_pushed_search(bound) and all(map(_locks_only_rows, bound.fragments.values()))
 
 

@@ -33,7 +33,7 @@ from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundSelect, BoundStatement, GatherStatement, PlanKind
+from nodes.sql.plan import BoundStatement, GatherStatement, InlineSelect, PlanKind
 from nodes.sql.prepare import key_of, prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values.text_format import writers_for, written_rows
@@ -218,8 +218,8 @@ class KnownStatements:
             statement, binder = template
         if binder is None:
             return None
-        bounds = prepare([statement], [binder].__getitem__, gateway.host.shards, 0).bounds
-        return (binder, bounds[0]) if bounds else None
+        bound_statements = prepare([statement], [binder].__getitem__, gateway.host.shards, 0).bound_statements
+        return (binder, bound_statements[0]) if bound_statements else None
 
 
 def _shape_of(text: SplitText) -> tuple[str, ...]:
@@ -253,7 +253,7 @@ def _is_short(bound: BoundStatement) -> bool:
     plan = bound.gathered.plan
     if plan.runs_code or plan.has_effects:
         return False
-    return not bound.reads_only or (isinstance(plan.bound_plan, BoundSelect) and not plan.sequences)
+    return not bound.reads_only or (isinstance(plan.inline_plan, InlineSelect) and not plan.sequences)
 
 
 def is_single_write(bound: BoundStatement) -> bool:

@@ -19,9 +19,9 @@ from nodes.gateway.execution.known_statements import KnownStatement
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import decoded, try_inline
-from nodes.sql.bound.evaluation import NeedsPostgres
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather.reads import ReadContext
+from nodes.sql.inline.evaluation import NeedsPostgres
 from nodes.sql.plan import BoundStatement, GatherStatement, PlanKind
 from nodes.sql.sequences import after, distance
 from nodes.sql.values.text_format import written_rows
@@ -64,14 +64,14 @@ class StepRun:
             shard = f"s{number}"
             result = decoded((await access.run_on_latest({shard: [fragment]}, deadline))[shard])[0]
         else:
-            result = await self._run_bound_plan(access, bound.gathered, deadline)
+            result = await self._run_inline_plan(access, bound.gathered, deadline)
         bound.row_count = result.row_count
         bound.rows_read = result.scanned
         self.rows = try_inline(bytes_of(result), partial(written_rows, result.rows, self.known.writers))
         if self.rows is None:
             raise NeedsPostgres("the event loop cannot encode its rows")
 
-    async def _run_bound_plan(self, access: LockingAccess, gathered: GatherStatement, deadline: int) -> ShardRows:
+    async def _run_inline_plan(self, access: LockingAccess, gathered: GatherStatement, deadline: int) -> ShardRows:
         """Runs the bound plan, and the checks of constraints that are due."""
         gateway = self._gateway
         reads = ShardReads(gateway.statements, access, self._user, deadline)

@@ -70,14 +70,14 @@ async def _run_steps(
     try:
         for batch in _batches(steps):
             nested = [replace(plain, sql=step.sql, context=step.context) for step in batch]
-            bounds = await ddl.gateway.statements.plan(nested, now_us, ddl.user, deadline, 0, access.catalog)
-            refuse_locks_on_system_tables(bounds, ddl.user)
+            bound_statements = await ddl.gateway.statements.plan(nested, now_us, ddl.user, deadline, 0, access.catalog)
+            refuse_locks_on_system_tables(bound_statements, ddl.user)
             if len(nested) > 1:
                 await ddl.run_grants(nested, now_us, deadline)
-            elif bounds[0].kind == PlanKind.DDL:
+            elif bound_statements[0].kind == PlanKind.DDL:
                 await ddl.run(nested, now_us, deadline)
             else:
-                await executor.run_with_locks(nested, now_us, lambda bounds: None, bounds)
+                await executor.run_with_locks(nested, now_us, lambda bound_statements: None, bound_statements)
     except (BadRequest, ConstraintViolation) as error:
         error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
         # These classes of SQLSTATEs are bad data and violated constraints. In PostgreSQL, the code's EXCEPTION clause

@@ -1,4 +1,4 @@
-"""Lets one attempt run and commit a bound INSERT or UPDATE, without steps (docs/architecture/sql.md#bound-plans).
+"""Lets one attempt run and commit a bound INSERT or UPDATE, without steps (docs/architecture/sql.md#inline-plans).
 
 A write with indexes or foreign keys usually takes several rounds, and then one more to prepare. If it is the only
 statement of a one-shot request and has a bound plan (bound_plans.py), all can travel with the prepare:
@@ -20,12 +20,12 @@ from nodes.gateway.execution.bound_plans import VALUE_ERRORS, as_result, draw, d
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import plan_check, with_grants
 from nodes.gateway.execution.statements import Rows, decoded, try_inline
-from nodes.sql.bound.writes import InsertRun, UpdateRun
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
-from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate, GatherStatement
+from nodes.sql.inline.writes import InsertRun, UpdateRun
+from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineUpdate
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef
 from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
@@ -42,14 +42,14 @@ async def single_round(
     For an INSERT, it first draws the values of its sequences. They stay in `gathered.drawn`, so that the steps can use
     them.
     """
-    plan = None if bound.is_explained else gathered.plan.bound_plan
+    plan = None if bound.is_explained else gathered.plan.inline_plan
     context = ReadContext(0, gateway.host.shards)
     size = length_of(gathered.values)
-    if isinstance(plan, BoundUpdate) and plan.tries_one_round:
+    if isinstance(plan, InlineUpdate) and plan.tries_one_round:
         if (update := try_inline(size, partial(UpdateRun, plan, gathered, context))) is None:
             return None
         return SingleRound(bound, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
-    if not isinstance(plan, BoundInsert) or gathered.plan.resolves_conflicts:
+    if not isinstance(plan, InlineInsert) or gathered.plan.resolves_conflicts:
         return None
     try:  # the wait is short, because the request has no id yet by which its client could cancel it
         await draw(gateway.sequences, context, gathered, deadline, BUSY_MS)

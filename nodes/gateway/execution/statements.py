@@ -33,12 +33,12 @@ from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
-from nodes.sql.bound.evaluation import FALLBACKS
-from nodes.sql.bound.writes import UpdateRun
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BoundStatement, BoundUpdate, Plan, PlanKind, PreparedRequest
+from nodes.sql.inline.evaluation import FALLBACKS
+from nodes.sql.inline.writes import UpdateRun
+from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.shard_map import ShardMap
@@ -172,13 +172,13 @@ class StatementProcessor:
             ):
                 raise missing_right(applications.WRITE)
             raise StoreError.of(prepared.error)
-        for number, bound in enumerate(prepared.bounds):
+        for number, bound in enumerate(prepared.bound_statements):
             check_reserved_table(bound.reserved_table, user)
             if statements[number].lacks:
                 _check_rights(bound, statements[number].lacks)
             if bound.reads_only and len(bound.fragments) == 1:
                 self._spread(bound)
-        return prepared.bounds
+        return prepared.bound_statements
 
     def _spread(self, bound: BoundStatement) -> None:
         """Moves a SELECT without a table, such as a pool's `SELECT 1`, to this gateway's `any_shard`.
@@ -242,14 +242,16 @@ class StatementProcessor:
         """Works like `only_shard` for a statement that is not planned yet. Returns 0 unless its plan is cached."""
         statements = [replace(statement)]
         prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
-        return self.only_shard(prepared.bounds[0]) if prepared is not None and prepared.bounds else 0
+        return (
+            self.only_shard(prepared.bound_statements[0]) if prepared is not None and prepared.bound_statements else 0
+        )
 
     def only_shard(self, bound: BoundStatement) -> int:
         """Returns the number of the user shard to which all keys of the statement belong, or else 0."""
         shards = self._host.shards
         if len(shards.live) == 1:
             return shards.live[0]
-        if (gathered := bound.gathered) is not None and isinstance(plan := gathered.plan.bound_plan, BoundUpdate):
+        if (gathered := bound.gathered) is not None and isinstance(plan := gathered.plan.inline_plan, InlineUpdate):
             update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, ReadContext(0, shards)))
             return 0 if update is None else ids.group_code(update.shard)
         return next(iter(bound.fragments)) if len(bound.fragments) == 1 else 0
@@ -278,18 +280,21 @@ class StatementProcessor:
             await self._deadlines.until(self._host.now + 1)
             await self.refresh_catalog(deadline)
 
-    async def merge(self, bounds: list[BoundStatement], rows: Rows, user: int, deadline: int) -> Results:
+    async def merge(self, bound_statements: list[BoundStatement], rows: Rows, user: int, deadline: int) -> Results:
         """Merges the shards' rows into one result for each statement, and sets each statement's `row_count`."""
-        results = _merge_inline(bounds, rows)
+        results = _merge_inline(bound_statements, rows)
         if results is None:
-            if not any(bound.merge.sql for bound in bounds) and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
+            if (
+                not any(bound.merge.sql for bound in bound_statements)
+                and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES
+            ):
                 raise results_too_large()  # this saves the event loop from copying them for a worker
             encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
-            results, counts = await self.in_worker(MergeRows(bounds, encoded), user, deadline)
-            for number, bound in enumerate(bounds):
+            results, counts = await self.in_worker(MergeRows(bound_statements, encoded), user, deadline)
+            for number, bound in enumerate(bound_statements):
                 bound.row_count, bound.rows_read = counts[number]
         else:
-            for number, bound in enumerate(bounds):
+            for number, bound in enumerate(bound_statements):
                 bound.row_count = results[number].row_count
         return results
 
@@ -383,7 +388,7 @@ def _leave_to_shards(prepared: PreparedRequest, level: AccessLevel | None, may_c
     """
     if prepared.error is not None:
         return not prepared.may_be_stale
-    for bound in prepared.bounds:
+    for bound in prepared.bound_statements:
         needs_grants = must_check_grants(level, bound)
         if bound.catalog >= 0 or (needs_grants and not (may_check_grants and bound.grants)):
             return False
@@ -412,13 +417,13 @@ def _elements(statement: Statement, binder: Binder) -> int:
     return len(_encode(params)) // 4
 
 
-def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
+def _merge_inline(bound_statements: list[BoundStatement], rows: Rows) -> Results | None:
     """Merges the rows on the event loop. Returns None if they are too many, or if that takes too long."""
     if sum(map(_bytes_of, rows.values())) > MAX_MERGED_BYTES:
         return None
     try:
         with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-            return results_of(bounds, {shard: decoded(part) for shard, part in rows.items()})
+            return results_of(bound_statements, {shard: decoded(part) for shard, part in rows.items()})
     except BudgetExceeded:
         return None
 
@@ -445,10 +450,10 @@ def decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
     return decode_rows(rows) if isinstance(rows, Raw) else rows
 
 
-def parts_of(bounds: Sequence[BoundStatement]) -> dict[str, list[Fragment]]:
+def parts_of(bound_statements: Sequence[BoundStatement]) -> dict[str, list[Fragment]]:
     """Returns the fragments that each shard runs, in order."""
     parts: dict[str, list[Fragment]] = {}
-    for bound in bounds:
+    for bound in bound_statements:
         for shard, fragment in bound.fragments.items():
             parts.setdefault(f"s{shard}", []).append(fragment)
     return parts

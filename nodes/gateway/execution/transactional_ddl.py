@@ -114,7 +114,9 @@ class TransactionalDdl:
             insert = schema_log.insert_statement(
                 database, plan.planned.catalog_version, plan.planned.change.version, logged
             )
-            await Executor(self.gateway, self.access, 0, deadline).run_with_locks([insert], now_us, lambda bounds: None)
+            await Executor(self.gateway, self.access, 0, deadline).run_with_locks(
+                [insert], now_us, lambda bound_statements: None
+            )
         return plan
 
     async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:

@@ -107,7 +107,7 @@ class StatementStatistics:
 
     def record_run(
         self,
-        bounds: list[BoundStatement],
+        bound_statements: list[BoundStatement],
         user: int,
         txn: str,
         seconds: float,
@@ -117,11 +117,11 @@ class StatementStatistics:
         """Counts the statements of a finished request. `txn` is the id of its transaction, or "". `loops` belongs to
         its SQL session, if it has one.
         """
-        for bound in bounds:
+        for bound in bound_statements:
             counts = self._counts(bound, user)
             if counts is None:
                 continue
-            share_s = max(seconds, 0.0) / len(bounds)
+            share_s = max(seconds, 0.0) / len(bound_statements)
             counts.total_s += share_s
             if not bound.is_further_part:
                 counts.calls += 1
@@ -143,7 +143,11 @@ class StatementStatistics:
                 if bound.outline and not (counts.is_own or bound.is_explained):
                     if bound.wanted_indexes and not bound.is_further_part:
                         self._record_scans(bound, user)
-                    if loops is not None and len(bounds) == 1 and loops.on_call(bound, txn, share_s, self._now):
+                    if (
+                        loops is not None
+                        and len(bound_statements) == 1
+                        and loops.on_call(bound, txn, share_s, self._now)
+                    ):
                         self._looping[loops] = None
             if seconds > counts.longest_s:
                 counts.longest_s = seconds
@@ -220,17 +224,17 @@ class StatementStatistics:
         self._suspects_of_user[user] += 1
         return True
 
-    def record_abort(self, bounds: list[BoundStatement], user: int) -> None:
+    def record_abort(self, bound_statements: list[BoundStatement], user: int) -> None:
         """Counts an abort for each of the statements."""
-        for bound in bounds:
+        for bound in bound_statements:
             if (counts := self._counts(bound, user)) is not None:
                 counts.aborts += 1
 
     def record_wait(self, wait: LockWaited) -> None:
         """Adds a wait for a lock, which a shard has reported, to the statement that waited."""
-        bounds = self.current.get(wait.txn, [])
-        if 0 <= wait.statement < len(bounds):
-            counts = self._counts(bounds[wait.statement], ids.owner_of(wait.txn))
+        bound_statements = self.current.get(wait.txn, [])
+        if 0 <= wait.statement < len(bound_statements):
+            counts = self._counts(bound_statements[wait.statement], ids.owner_of(wait.txn))
             if counts is not None:
                 counts.lock_wait_s += wait.waited_ms / 1_000
 

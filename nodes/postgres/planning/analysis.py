@@ -4,7 +4,7 @@ Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/
 
 - With *pushdown*, the shards run it themselves.
 - If it is *gathered*, the shards send the rows that it needs, and PostgreSQL runs it on these. PostgreSQL's generic
-  plan tells which rows. It may also get a *bound plan*, by which the gateway evaluates it without PostgreSQL.
+  plan tells which rows. It may also get an *inline plan*, by which the gateway evaluates it without PostgreSQL.
 - If it may run a function or a trigger of a user, its runs find its rows (routines/code.py).
 
 The *typed tree* is the parse tree after PostgreSQL has resolved names and types. A tree consists of dictionaries
@@ -47,12 +47,12 @@ from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter_sql, set_role_sql
 from nodes.sql import routines, text, tree
 from nodes.sql.access import write_refusal
-from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys, scan_of_write
 from nodes.sql.index_advice import wanted_indexes
+from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import generic_text, normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
@@ -689,17 +689,17 @@ def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> b
 def _bind_in_advance(
     database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
 ) -> None:
-    """Sets `gathered.bound_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise it leaves that
-    None, or raises Untranslatable. `table` is the first one of the query.
+    """Sets `gathered.inline_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise it leaves
+    that None, or raises Untranslatable. `table` is the first one of the query.
     """
-    planner = BoundPlanner(query, gathered, database.entry_of, database.names)
+    planner = InlinePlanner(query, gathered, database.entry_of, database.names)
     entries = database.entries
     refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
     # Only PostgreSQL gives the error for a materialized view without data.
     if any(stored.table.detail == MaterializedViewDef(False) for stored in gathered.tables):
         return
     if plan.kind == PlanKind.SELECT:
-        gathered.bound_plan = planner.plan_select()
+        gathered.inline_plan = planner.plan_select()
     if (
         plan.kind not in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
         or table is None
@@ -715,13 +715,13 @@ def _bind_in_advance(
         columns.add(table.visible[int(number) - 1])
     if plan.kind == PlanKind.UPDATE and plan.pushdown is None:
         with suppress(Untranslatable):
-            gathered.bound_plan = planner.plan_update(indexed)
+            gathered.inline_plan = planner.plan_update(indexed)
     if plan.kind != PlanKind.INSERT:
-        gathered.bound_plan = gathered.bound_plan or planner.plan_change(indexed, plan.kind == PlanKind.DELETE)
+        gathered.inline_plan = gathered.inline_plan or planner.plan_change(indexed, plan.kind == PlanKind.DELETE)
     elif all(
         entry.kind != EntryKind.DOMAIN for entry in entries.dependencies(table)
     ):  # a domain also validates an omitted column
-        gathered.bound_plan = planner.plan_insert(table, indexed)
+        gathered.inline_plan = planner.plan_insert(table, indexed)
 
 
 def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[tuple[str, ...], bool]:

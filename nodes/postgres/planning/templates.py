@@ -130,9 +130,9 @@ def _template_of(
     values = list(finder.within(query))
     if not {id(value.node) for value in values}.issuperset(map(id, arrays)):
         return None
-    bounds = list(finder.among([query["limitCount"], query["limitOffset"]]))
+    limits = list(finder.among([query["limitCount"], query["limitOffset"]]))
     # PostgreSQL may join in another order if it does not know the LIMIT.
-    for candidates in [values + bounds, values] if bounds else [values]:
+    for candidates in [values + limits, values] if limits else [values]:
         plan = _with_parameters(database, key, split, query, candidates, len(own.parameters)) if candidates else None
         if plan is not None and plan.denial is None and plan.columns == own.columns and _is_as_good(plan, own):
             assert plan.template is not None, "it has parameters for literals"

@@ -94,7 +94,7 @@ class Piece:
 
 
 class TableWriter:
-    """Builds the fragments that write rows of one table or index by their keys. A bound plan keeps its writers."""
+    """Builds the fragments that write rows of one table or index by their keys. An inline plan keeps its writers."""
 
     def __init__(self, table: TableDef) -> None:
         self.table = table

@@ -451,11 +451,11 @@ class ScanCollector:
             return None
         try:
             scope = expressions.Scope(self.names, None, self.parameters)
-            bounds = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
+            limits = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
         except expressions.Untranslatable:
             return None
         scans, order, is_full_order = self._ordered_scans(top["lefttree"], top)
-        return TopN(scans[0], order, is_full_order, expressions.shard_sql(", ".join(bounds))) if scans else None
+        return TopN(scans[0], order, is_full_order, expressions.shard_sql(", ".join(limits))) if scans else None
 
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages, or None if it cannot.

@@ -303,20 +303,20 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     table = scope.table
     pool = ConstantPool(scope.parameters)
     condition, equalities = where(scope, query["jointree"]["quals"])
-    bounds = _bounds(scope, query, pool)
+    limit_positions = _limit_positions(scope, query, pool)
     # The binder passes LIMIT and OFFSET after the parameters and the clocks.
-    limits = f" LIMIT ?{pool.first + 1} OFFSET ?{pool.first + 2}" if bounds else ""
+    limits = f" LIMIT ?{pool.first + 1} OFFSET ?{pool.first + 2}" if limit_positions else ""
     select = Select(scope, query)
     tail = condition + select.groups() + select.sorts() + limits
     if table is None:
         whole = shard_sql(select.select_list() + tail)
         whole.snapshot = whole.current
-        return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
+        return SearchPlan(None, None, pool.constants, whole, whole, limit_positions=limit_positions)
     locking = _locking(query)
     is_exclusive = bool(locking and locking.mode != LockMode.S)
     skip_locked = bool(locking and locking.wait == WaitPolicy.SKIP_LOCKED)
     is_on_one_shard = all(len(equalities.get(position, ())) == 1 for position in table.shard_by)
-    if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
+    if skip_locked and limit_positions and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
     key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
     key_route.is_scan = key_route.is_scan and not bounds_key(scope, query["jointree"]["quals"], table)
@@ -327,11 +327,11 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         keys = [table.columns[position].sql for position in table.primary_key]
         locking = RowLocks(locking.mode, locking.wait, len(keys))
     whole = _table_query(table, select.select_list(*keys), tail, condition)
-    plan = SearchPlan(table, key_route, pool.constants, whole, whole, bounds=bounds, locking=locking)
+    plan = SearchPlan(table, key_route, pool.constants, whole, whole, limit_positions=limit_positions, locking=locking)
     # A group can span shards unless its keys include the shard key.
     if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
         _merge_groups(plan, table, Select(scope, query, is_merged=True), condition, limits)
-    elif select.order or bounds or query["distinctClause"]:
+    elif select.order or limit_positions or query["distinctClause"]:
         _merge_rows(plan, table, select, condition, limits, keys)
     return plan
 
@@ -382,7 +382,7 @@ def _table_query(table: schema.TableDef, head: str, tail: str, condition: str) -
     return ShardSql(start + tail, f"{head} FROM {snapshot_of(table, values + 1)}{tail}", place, values)
 
 
-def _bounds(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | None:
+def _limit_positions(scope: Scope, query: Node, pool: ConstantPool) -> tuple[int, int] | None:
     """Returns the pool positions of LIMIT and OFFSET (-1: absent), or None if the query has neither."""
     clauses = query["limitCount"], query["limitOffset"]
     limit, offset = (pool.position(scope.translate(node)) if node else -1 for node in clauses)

@@ -51,7 +51,7 @@ NATIVE_ARRAYS = {
 """Maps the ids of their arrays to the same types."""
 # inet.py, intervals.py and jsonb.py convert the elements of these arrays without PostgreSQL.
 NORMALIZED_ARRAYS = {1041: "INET", 1187: "INTERVAL", 3807: "JSONB"}
-"""Does the same for the other types whose stored texts a bound plan can make."""
+"""Does the same for the other types whose stored texts an inline plan can make."""
 BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
 
 _DISPLAY_NAMES = {INT: "integer", schema.VARCHAR: "character varying", schema.TIMESTAMPTZ: "timestamp with time zone"}

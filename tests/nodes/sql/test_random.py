@@ -9,8 +9,8 @@ import pytest
 
 from tests.nodes.sql.differential import LARGE_PATHS, PATHS, database_pair
 from tests.nodes.sql.fuzz.all_types import SAMPLES, USER_TYPES
-from tests.nodes.sql.fuzz.bound import BoundRound
 from tests.nodes.sql.fuzz.code import CodeRound
+from tests.nodes.sql.fuzz.inline import InlineRound
 from tests.nodes.sql.fuzz.migrations import MigrationRound
 from tests.nodes.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.nodes.sql.fuzz.storage import CYCLE, StorageRound
@@ -100,9 +100,9 @@ def test_the_paths_of_large_statements_agree_with_postgresql(large_path, seed):
 
 @pytest.mark.long
 @pytest.mark.fuzz
-def test_bound_plans_agree_with_postgresql(seed):
+def test_inline_plans_agree_with_postgresql(seed):
     with database_pair(PATHS["event loop"], HISTORY_KEPT_MS) as databases:
-        BoundRound(databases, seed).run()
+        InlineRound(databases, seed).run()
 
 
 @pytest.mark.long

@@ -24,7 +24,7 @@ LONG_SCRIPTS = (
     "routine_surroundings",
     "small_changes",
     "routine_edge_cases",
-    "bound_plans",
+    "inline_plans",
     "names",
     "edge_cases",
     "rare_types",

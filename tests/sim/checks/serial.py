@@ -60,21 +60,21 @@ class SerialStore:
 
     def run(self, statements: list[Statement]) -> frozenset[ComparableResult]:
         """Runs the transaction, commits it if it succeeds, and returns its possible answers."""
-        bounds: list[BoundStatement] = []
+        bound_statements: list[BoundStatement] = []
         for number, statement in enumerate(statements):
             try:
-                bounds.append(self._plan(statement.sql).bind(number, [], self.shards, statement.expect_rows))
+                bound_statements.append(self._plan(statement.sql).bind(number, [], self.shards, statement.expect_rows))
             except StoreError as error:
                 return frozenset([comparable_error(error, number)])
         parts: dict[int, list[Fragment]] = {}
-        for bound in bounds:
+        for bound in bound_statements:
             for shard, fragment in bound.fragments.items():
                 parts.setdefault(shard, []).append(fragment)
         found = {shard: self.engines[shard].evaluate(fragments) for shard, fragments in parts.items()}
         errors = [("error", each.error.sqlstate, each.error.statement) for each in found.values() if each.error]
         if errors:
             return frozenset(errors)
-        response = self._merged(bounds, {shard: list(each.rows) for shard, each in found.items()})
+        response = self._merged(bound_statements, {shard: list(each.rows) for shard, each in found.items()})
         if response[0] == "rows":
             self._install({shard: each.images for shard, each in found.items()})
         return frozenset([response])
@@ -85,9 +85,9 @@ class SerialStore:
             assert self.plans[sql].plan.gathered is None, f"the shards cannot run {sql}"
         return self.plans[sql]
 
-    def _merged(self, bounds: list[BoundStatement], rows: dict[int, list[ShardRows]]) -> ComparableResult:
+    def _merged(self, bound_statements: list[BoundStatement], rows: dict[int, list[ShardRows]]) -> ComparableResult:
         results = []
-        for number, bound in enumerate(bounds):
+        for number, bound in enumerate(bound_statements):
             try:
                 results.append(merge(bound, {shard: rows[shard].pop(0) for shard in bound.fragments}))
                 if 0 <= bound.expect_rows != results[-1].row_count:

@@ -64,7 +64,7 @@ class IdempotencyWorkload:
         if retention_s > SHORT_RETENTION_S:
             return
         for _ in range(3):
-            self._plan_bound(self._new_key(), retention_s)
+            self._plan_taken(self._new_key(), retention_s)
             self._plan_fenced(self._new_key(), retention_s)
             self._plan_expired(self._new_key(), retention_s)
 
@@ -107,7 +107,7 @@ class IdempotencyWorkload:
                 begin + int(rng.uniform(0, SPAN_S) * SECOND), partial(self._look_up, key_history, rng.random() < 0.5)
             )
 
-    def _plan_bound(self, key_history: KeyHistory, retention_s: float) -> None:
+    def _plan_taken(self, key_history: KeyHistory, retention_s: float) -> None:
         """Usually pauses the commit group during the first request, so that it commits long after its id was issued."""
         steps = self._addition()
         self._at(SECOND, partial(self._submit, key_history, steps, False))

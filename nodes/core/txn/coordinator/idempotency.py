@@ -1,7 +1,7 @@
 """A coordinator group's leader looks up and fences idempotency keys. state.py applies the entries.
 
-A client may give a request an *idempotency key*, so that it commits at most once. The commit *binds* the key. A client
-that has lost its answer can *fence* the key: unless the key is bound already, nothing can commit under it afterwards.
+A client may give a request an *idempotency key*, so that it commits at most once. The commit *takes* the key. A client
+that has lost its answer can *fence* the key: unless the key is taken already, nothing can commit under it afterwards.
 
     gateway ── KeyStatusRequest ─> read index ─> KeyStatusResponse
     gateway ── KeyStatusRequest(fence) ─> read index ─> oracle value ─> FenceKey in the log ─> KeyStatusResponse
@@ -69,7 +69,7 @@ class IdempotencyKeys:
         self._host.read_index(callback)
 
     def _may_fence(self, message: KeyStatusRequest) -> bool:
-        """A key can be fenced unless it is bound, or a binding made after `message.since` may have been forgotten."""
+        """A key can be fenced unless it is taken, or a commit after `message.since` may have been forgotten."""
         existing = self._state.key(message.key)
         return (existing is None or not existing.txn) and not self._state.is_below_watermark(message.since)
 

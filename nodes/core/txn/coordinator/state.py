@@ -1,7 +1,7 @@
 """Holds a coordinator group's replicated state: decisions, idempotency keys and watermarks.
 
 The first decision for an id counts. Every replica turns a commit into an abort if its idempotency key is already taken:
-*bound* by an earlier commit, or *fenced* by a client that has given up on it (idempotency.py).
+*taken* by an earlier commit, or *fenced* by a client that has given up on it (idempotency.py).
 Applied entries stay in memory until `flush` writes many of them in one local transaction. Lookups check memory first.
 
 *Invariants*: only a commit or a fence takes a key, and it stays taken until the watermark passes its timestamp. Each
@@ -60,7 +60,7 @@ class CoordinatorState:
         self._decided = IdFilter(ids.max_id_at(store.newest()))
         self._recent: dict[bytes, DecideTxn] = {}  # decided since the last flush
         self._done: dict[bytes, None] = {}  # decided before the last flush, and acknowledged since
-        self._keys: dict[bytes, KeyRecord] = {}  # bound or fenced since the last flush
+        self._keys: dict[bytes, KeyRecord] = {}  # taken or fenced since the last flush
         self._members: Configuration | None = None  # set if the members have changed since the last flush
         self._needs_gc = True
         self._flushed_at = 0
@@ -140,14 +140,14 @@ class CoordinatorState:
         if self.decision(decision.txn) is not None or self.is_expired(decision.txn):
             return
         if decision.commit and decision.binding is not None:
-            decision = self._bind(decision, decision.binding)
+            decision = self._take_key(decision, decision.binding)
         self.decided = self._recent[decision.txn] = decision
         self._decided.add(decision.txn)
         if decision.commit:
             self.unacknowledged[decision.txn] = decision
 
-    def _bind(self, decision: DecideTxn, binding: KeyBinding) -> DecideTxn:
-        """Binds the key and returns the commit, or returns an abort if the key is taken."""
+    def _take_key(self, decision: DecideTxn, binding: KeyBinding) -> DecideTxn:
+        """Takes the key and returns the commit, or returns an abort if the key is taken already."""
         txn = decision.txn
         ts = decision.commit_ts
         if self.key(binding.key) is not None:
@@ -158,7 +158,7 @@ class CoordinatorState:
         return DecideTxn(txn, commit=True, commit_ts=ts, participants=decision.participants, reason="")
 
     def _on_fence(self, fence: FenceKey) -> None:
-        """Fences the key or renews its fence, unless it is bound or its binding may have expired."""
+        """Fences the key or renews its fence, unless it is taken or its record may have expired."""
         existing = self.key(fence.key)
         if self.is_below_watermark(fence.since) or (existing is not None and existing.txn):
             return

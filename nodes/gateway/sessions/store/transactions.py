@@ -231,7 +231,7 @@ class Transactions:
                 return decoded(await self.interrupts.wait(self._call(txn, TxnOp.RUN, [statement])))
             finally:  # an error of the statement may come from early effects too
                 if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
-                    block.unfetched.check_statement(txn.last_bounds)
+                    block.unfetched.check_statement(txn.last_bound_statements)
         except StoreError as error:
             self._on_step_failed(block, error)
             raise command.locate_error(error) from None

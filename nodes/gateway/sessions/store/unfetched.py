@@ -36,13 +36,13 @@ class Usage(NamedTuple):
 NO_USAGE = Usage(frozenset(), frozenset(), frozenset())
 
 
-def usage_of(bounds: list[BoundStatement]) -> Usage:
+def usage_of(bound_statements: list[BoundStatement]) -> Usage:
     """Returns the usage of a query that has run."""
-    gathered = (bounds[0].discovered or bounds[0].gathered) if bounds else None
+    gathered = (bound_statements[0].discovered or bound_statements[0].gathered) if bound_statements else None
     if gathered is None or not (gathered.plan.runs_code or gathered.plan.sequences):
         return NO_USAGE
     sequences = frozenset([sequence.id for sequence, count in gathered.plan.sequences if count])
-    return Usage(frozenset(_written_ids(bounds[0])), sequences, frozenset(gathered.plan.volatile_reads))
+    return Usage(frozenset(_written_ids(bound_statements[0])), sequences, frozenset(gathered.plan.volatile_reads))
 
 
 def _written_ids(bound: BoundStatement) -> list[int]:
@@ -113,10 +113,10 @@ class UnfetchedPortals:
     def __init__(self) -> None:
         self.by_portal: dict[int, UnfetchedRows] = {}
 
-    def check_statement(self, bounds: list[BoundStatement]) -> None:
+    def check_statement(self, bound_statements: list[BoundStatement]) -> None:
         """Checks a statement that has run. Its error fails the transaction, so its writes are undone."""
         for rows in self._pending():
-            for bound in bounds:
+            for bound in bound_statements:
                 rows.check(bound)
 
     def check_settings(self) -> None:

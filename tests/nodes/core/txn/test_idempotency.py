@@ -34,7 +34,7 @@ KEY = b"k" * 16
 DIGEST = b"d" * 16
 RESULT = b"rows"
 BINDING = KeyBinding(KEY, DIGEST, RESULT)
-BOUND = KeyRecord(TXN, 50, 50, DIGEST, RESULT)
+TAKEN = KeyRecord(TXN, 50, 50, DIGEST, RESULT)
 FENCED = KeyRecord(b"", 0, 60)
 
 
@@ -59,7 +59,7 @@ def expire(coordinator: CoordinatorReplica, until: int) -> None:
     coordinator.append(encode(DoneTxns([TXN, OTHER, THIRD])), encode(ExpireDecisions(until)))
 
 
-def with_bound_key() -> CoordinatorReplica:
+def with_taken_key() -> CoordinatorReplica:
     coordinator = CoordinatorReplica()
     assert decide(coordinator, TXN, 50) == [Decided(TXN, True, 50, "")]
     return coordinator
@@ -69,14 +69,14 @@ def with_bound_key() -> CoordinatorReplica:
 
 
 def test_a_commit_binds_its_key_and_result() -> None:
-    coordinator = with_bound_key()
-    assert key_status(coordinator) == [KeyStatusResponse(1, BOUND, 0)]
-    assert key_status(coordinator.successor()) == [KeyStatusResponse(1, BOUND, 0)]
+    coordinator = with_taken_key()
+    assert key_status(coordinator) == [KeyStatusResponse(1, TAKEN, 0)]
+    assert key_status(coordinator.successor()) == [KeyStatusResponse(1, TAKEN, 0)]
 
 
 def test_a_second_commit_under_a_key_gets_the_first_record() -> None:
-    coordinator = with_bound_key()
-    assert [(d.commit, d.key_record) for d in decide(coordinator, OTHER, 60)] == [(False, BOUND)]
+    coordinator = with_taken_key()
+    assert [(d.commit, d.key_record) for d in decide(coordinator, OTHER, 60)] == [(False, TAKEN)]
 
 
 def test_only_the_first_of_two_concurrent_commits_under_a_key_succeeds() -> None:
@@ -87,12 +87,12 @@ def test_only_the_first_of_two_concurrent_commits_under_a_key_succeeds() -> None
     coordinator.apply()
     assert [(d.txn, d.commit, d.key_record) for d in coordinator.host.take_sent(Decided)] == [
         (TXN, True, None),
-        (OTHER, False, BOUND),
+        (OTHER, False, TAKEN),
     ]
 
 
 def test_a_refused_commit_stays_refused_after_its_id_expires() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     decide(coordinator, OTHER, 60)
     expire(coordinator, 50)  # the key is free again: the refused commit must not come through now
     coordinator = coordinator.successor()
@@ -107,9 +107,9 @@ def test_a_refused_commit_stays_refused_after_its_id_expires() -> None:
 
 def test_a_refused_commit_stays_refused_when_its_key_becomes_free_before_its_id_is_forgotten() -> None:
     """The key has expired and the id has not, so only the recorded abort stops a late duplicate."""
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     late = ids.new_txn_id(70, GATEWAY_NODE, 1, 4, "c2", b"cluster")
-    assert [d.key_record for d in decide(coordinator, late, 80)] == [BOUND]
+    assert [d.key_record for d in decide(coordinator, late, 80)] == [TAKEN]
     expire(coordinator, 60)
     assert key_status(coordinator) == [KeyStatusResponse(1, None, 60)]
     coordinator = coordinator.successor()
@@ -119,17 +119,17 @@ def test_a_refused_commit_stays_refused_when_its_key_becomes_free_before_its_id_
 
 
 def test_a_repeated_decide_of_the_keys_owner_gets_its_own_commit() -> None:
-    coordinator = with_bound_key().successor()
+    coordinator = with_taken_key().successor()
     coordinator.receive(Decide(TXN, GATEWAY_NODE, ["s1"], BINDING))
     assert coordinator.host.take_sent(Decided) == [Decided(TXN, True, 50, "")]
 
 
 def test_the_next_leader_reports_the_keys_owner_to_a_refused_transaction() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     decide(coordinator, OTHER, 60)
     coordinator = coordinator.successor()
     coordinator.receive(Decide(OTHER, GATEWAY_NODE, ["s1"], BINDING))
-    assert [d.key_record for d in coordinator.host.take_sent(Decided)] == [BOUND]
+    assert [d.key_record for d in coordinator.host.take_sent(Decided)] == [TAKEN]
 
 
 def test_an_abort_binds_nothing() -> None:
@@ -147,13 +147,13 @@ def decide_again(coordinator: CoordinatorReplica) -> list[Decided]:
 
 
 def test_a_refused_commit_needs_no_acknowledgements() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     decide(coordinator, OTHER, 60)
     assert list(coordinator.machine.state.unacknowledged) == [TXN]
 
 
 def test_different_keys_do_not_conflict() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     other = KeyBinding(b"o" * 16, DIGEST, b"")
     assert [d.commit for d in decide(coordinator, OTHER, 60, other)] == [True]
 
@@ -163,15 +163,15 @@ def test_different_keys_do_not_conflict() -> None:
 
 def test_a_key_is_timestamped_by_its_commit_and_not_by_its_id() -> None:
     """The id may be much older. With its timestamp, the record could expire while the client still retries."""
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     expire(coordinator, 49)
-    assert key_status(coordinator) == [KeyStatusResponse(1, BOUND, 49)]
+    assert key_status(coordinator) == [KeyStatusResponse(1, TAKEN, 49)]
     expire(coordinator, 50)
     assert key_status(coordinator) == [KeyStatusResponse(1, None, 50)]
 
 
-def test_an_expired_key_can_be_bound_again() -> None:
-    coordinator = with_bound_key()
+def test_an_expired_key_can_be_taken_again() -> None:
+    coordinator = with_taken_key()
     expire(coordinator, 55)
     late = ids.new_txn_id(70, GATEWAY_NODE, 1, 4, "c2", b"cluster")
     assert [d.commit for d in decide(coordinator, late, 80)] == [True]
@@ -189,7 +189,7 @@ def test_the_watermark_advances_even_if_the_only_record_is_a_fence() -> None:
 
 
 def test_a_key_is_reported_only_after_a_quorum_round() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, False))
     assert coordinator.host.is_silent
     coordinator.host.answer_confirm(False)
@@ -207,7 +207,7 @@ def test_a_round_from_an_earlier_leadership_reports_no_key() -> None:
 
 
 def test_a_follower_names_the_leader() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     coordinator.machine.step_down()
     coordinator.host.leader = 3
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))
@@ -235,12 +235,12 @@ def test_nothing_is_committed_under_a_fenced_key() -> None:
     assert [(d.commit, d.key_record) for d in decide(coordinator.successor(), OTHER, 80)] == [(False, FENCED)]
 
 
-def test_fencing_a_bound_key_returns_its_commit_and_writes_nothing() -> None:
-    coordinator = with_bound_key()
+def test_fencing_a_taken_key_returns_its_commit_and_writes_nothing() -> None:
+    coordinator = with_taken_key()
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))
     coordinator.host.answer_confirm()
     assert (coordinator.host.take_sent(KeyStatusResponse), coordinator.proposals) == (
-        [KeyStatusResponse(1, BOUND, 0)],
+        [KeyStatusResponse(1, TAKEN, 0)],
         [],
     )
 
@@ -257,7 +257,7 @@ def test_a_concurrent_fence_and_commit_agree(fence_first: bool) -> None:
     coordinator.host.proposed = [fence, commit] if fence_first else [commit, fence]
     coordinator.apply()
     assert [d.commit for d in coordinator.host.take_sent(Decided)] == [not fence_first]
-    assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, FENCED if fence_first else BOUND, 0)]
+    assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, FENCED if fence_first else TAKEN, 0)]
 
 
 def test_fencing_a_key_again_renews_the_fence() -> None:
@@ -301,7 +301,7 @@ def test_a_fence_is_refused_if_the_leader_changes_while_it_waits_for_the_oracle(
 
 def test_a_fence_with_an_expired_since_binds_nothing() -> None:
     """A commit under the key may have been forgotten, so the answer "never" could be wrong."""
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     expire(coordinator, 50)
     assert key_status(coordinator, fence=60, since=50) == [KeyStatusResponse(1, None, 50)]
     assert key_status(coordinator, fence=60, since=51) == [KeyStatusResponse(1, FENCED, 50)]
@@ -310,11 +310,11 @@ def test_a_fence_with_an_expired_since_binds_nothing() -> None:
 
 
 def test_a_fence_binds_nothing_where_the_watermark_passes_its_since_before_it_is_applied() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     coordinator.append(encode(DoneTxns([TXN])))
     coordinator.receive(KeyStatusRequest(1, KEY, GATEWAY_NODE, True))  # this gets the commit, which has not expired yet
     coordinator.host.answer_confirm()
-    assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, BOUND, 0)]
+    assert coordinator.host.take_sent(KeyStatusResponse) == [KeyStatusResponse(1, TAKEN, 0)]
     coordinator.append(encode(ExpireDecisions(50)), encode(FenceKey(KEY, 60, since=40)))
     assert key_status(coordinator) == [KeyStatusResponse(1, None, 50)]
 
@@ -323,7 +323,7 @@ def test_a_fence_binds_nothing_where_the_watermark_passes_its_since_before_it_is
 
 
 def test_answers_without_a_record_name_the_watermark() -> None:
-    coordinator = with_bound_key()
+    coordinator = with_taken_key()
     expire(coordinator, 4)
     coordinator.receive(TxnStatusRequest(2, OTHER, GATEWAY_NODE, False))
     coordinator.host.answer_confirm()

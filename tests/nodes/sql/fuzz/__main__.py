@@ -10,14 +10,14 @@ import time
 from collections import Counter
 
 from tests.nodes.sql.differential import database_pair
-from tests.nodes.sql.fuzz.bound import BoundRound
 from tests.nodes.sql.fuzz.code import CodeRound
+from tests.nodes.sql.fuzz.inline import InlineRound
 from tests.nodes.sql.fuzz.migrations import MigrationRound
 from tests.nodes.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, MismatchError, Round, shortened
 from tests.nodes.sql.fuzz.storage import StorageRound
 from tests.support import programs
 
-KINDS = {each.NAME: each for each in (Round, StorageRound, BoundRound, MigrationRound, CodeRound)}
+KINDS = {each.NAME: each for each in (Round, StorageRound, InlineRound, MigrationRound, CodeRound)}
 
 
 def main() -> int:

@@ -45,8 +45,8 @@ class RowWriteGenerator(WriteGenerator):
         return f"UPDATE {self._target.sql} SET {sets} WHERE {' AND '.join(f'{name} = {old[name]}' for name in key)}"
 
 
-class BoundRound(Round):
-    NAME = "bound"
+class InlineRound(Round):
+    NAME = "inline"
 
     def _execute(self) -> None:
         self._set_up()

@@ -1,4 +1,4 @@
-"""Compares the parameters of bound writes with PostgreSQL. scripts/bound_plans.sql has statements without any."""
+"""Compares the parameters of inline writes with PostgreSQL. scripts/inline_plans.sql has statements without any."""
 
 from __future__ import annotations
 

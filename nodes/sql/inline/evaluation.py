@@ -1,7 +1,7 @@
-"""Evaluates bound plans in an in-memory SQLite database, within the time budget of the event loop.
+"""Evaluates inline plans in an in-memory SQLite database, within the time budget of the event loop.
 
-A bound plan lets the gateway run a small gathered statement without PostgreSQL (planner.py). The gathered rows are put
-into *scratch tables*, the plan's query runs over these, and a rollback empties them again.
+An inline plan lets the gateway run a small gathered statement without PostgreSQL (planner.py). The gathered rows are
+put into *scratch tables*, the plan's query runs over these, and a rollback empties them again.
 
 *Invariant*: nothing here has an effect or reports an error to a client. After any of the `FALLBACKS`, PostgreSQL
 evaluates the statement instead.
@@ -20,7 +20,7 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import BoundPlan, BoundSelect, GatherPlan, GatherStatement, ShardSql
+from nodes.sql.plan import GatherPlan, GatherStatement, InlinePlan, InlineSelect, ShardSql
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.sql.values import functions, inet, intervals, jsonb, types
@@ -47,13 +47,13 @@ class NeedsPostgres(StoreError):
     """Reports that only PostgreSQL can evaluate the statement with these values. No client sees this error."""
 
 
-# After one of these errors, the gateway gives up the bound plan, and PostgreSQL evaluates the statement.
+# After one of these errors, the gateway gives up the inline plan, and PostgreSQL evaluates the statement.
 FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError)
 
 
 @cache
 def _connection() -> apsw.Connection:
-    """Returns the connection for bound plans.
+    """Returns the connection for inline plans.
 
     It is not `functions.scratch_connection`, where each merge creates a table, after which SQLite prepares all
     statements again.
@@ -132,7 +132,7 @@ def _stored(plan: GatherPlan, type: str, value: Value) -> Value:
 
 
 class PlanRun(ABC):
-    """Represents one run of a bound plan.
+    """Represents one run of an inline plan.
 
     It does no I/O: its caller sends the fragments of its `rounds` to the shards.
     """
@@ -153,12 +153,12 @@ class PlanRun(ABC):
         """
 
 
-def operators_of[T](bound_plan: BoundPlan, build: Callable[[], T]) -> T:
+def operators_of[T](inline_plan: InlinePlan, build: Callable[[], T]) -> T:
     """Returns the plan's operators, which hold what its runs can share, such as SQL texts and encoders.
 
     `build` makes them at the first run. They then stay with the plan, for as long as the node keeps it.
     """
-    attached = vars(bound_plan)
+    attached = vars(inline_plan)
     if "operators" not in attached:
         attached["operators"] = build()
     operators: T = attached["operators"]
@@ -193,7 +193,7 @@ def _create(name: str, width: int) -> None:
 
 
 def select(
-    plan: GatherPlan, bound_plan: BoundSelect, values: list[Value], rows_by_table: dict[int, list[Row]]
+    plan: GatherPlan, inline_plan: InlineSelect, values: list[Value], rows_by_table: dict[int, list[Row]]
 ) -> list[Row]:
     """Returns the result of the plan's query over the gathered rows, which are keyed by their tables' positions in the
     plan.
@@ -209,8 +209,8 @@ def select(
             count = len(table.columns)
             sql = f"INSERT INTO {scratch_table(position, table)} ({_columns(count)}) VALUES ({','.join('?' * count)})"
             connection.executemany(sql, map(tuple, rows.in_key_order(table, rows_by_table[position])))
-        check_folded(bound_plan.folded, values)
-        return query(bound_plan.query, values)
+        check_folded(inline_plan.folded, values)
+        return query(inline_plan.query, values)
     finally:
         if connection.in_transaction:
             connection.execute("ROLLBACK")

@@ -1,5 +1,5 @@
 """The statements of an ordinary Django application need no worker once their plans are known, and its writes in
-autocommit take one round unless that would be wrong. tests/nodes/sql/scripts/bound_plans.sql
+autocommit take one round unless that would be wrong. tests/nodes/sql/scripts/inline_plans.sql
 compares the answers with PostgreSQL.
 """
 

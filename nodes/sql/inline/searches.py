@@ -1,4 +1,4 @@
-"""Runs the bound plan of a SELECT on the event loop (docs/architecture/sql.md#bound-plans).
+"""Runs the inline plan of a SELECT on the event loop (docs/architecture/sql.md#inline-plans).
 
 Its operators are built once for each plan, so that a run only fills in keys:
 
@@ -24,15 +24,15 @@ from math import prod
 
 from nodes.sql import sizes
 from nodes.sql.binding import KeyLocator, column_list, snapshot_of
-from nodes.sql.bound import evaluation
-from nodes.sql.bound.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, RowFilter, Tuples
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.steps import ComputeValues, comparable_values, fixed_values, top_rows
+from nodes.sql.inline import evaluation
+from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.locks import RowLocks, WaitPolicy
-from nodes.sql.plan import BoundSelect, EqualityFilter, GatherPlan, GatherStatement, SortKey
+from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import check_copies
@@ -216,7 +216,7 @@ class ScanOperator:
 class SearchOperators:
     """Holds the scan operators of a plan, grouped into the rounds in which they run.
 
-    `fallbacks` counts the runs in a row that were left to PostgreSQL, so that the gateway can stop trying the bound
+    `fallbacks` counts the runs in a row that were left to PostgreSQL, so that the gateway can stop trying the inline
     plan.
     """
 
@@ -236,19 +236,19 @@ def _order_of(plan: GatherPlan, scan: int) -> list[SortKey] | None:
     return plan.scans[scan].first_by
 
 
-def search_operators(plan: GatherPlan, bound_plan: BoundSelect) -> SearchOperators:
+def search_operators(plan: GatherPlan, inline_plan: InlineSelect) -> SearchOperators:
     """Returns the plan's operators, which its first run builds."""
-    return operators_of(bound_plan, partial(SearchOperators, plan))
+    return operators_of(inline_plan, partial(SearchOperators, plan))
 
 
 class SelectRun(PlanRun):
     """Runs a SELECT, or the search of a write."""
 
-    def __init__(self, bound_plan: BoundSelect, gathered: GatherStatement, context: ReadContext) -> None:
+    def __init__(self, inline_plan: InlineSelect, gathered: GatherStatement, context: ReadContext) -> None:
         super().__init__(gathered, context)
         self.values: list[Value] = []  # of the parameters, as the engine stores them
         self.is_searching = True
-        self._bound_plan = bound_plan
+        self._inline_plan = inline_plan
         self._top_limit = 0  # of the scan that gives the order for a LIMIT; 0 means all its rows
         self._is_truncated = False  # that scan has more rows
 
@@ -265,7 +265,7 @@ class SelectRun(PlanRun):
         while True:
             self._is_truncated = False
             rows_by_scan: dict[int, list[Row]] = {}
-            for operators in search_operators(plan, self._bound_plan).rounds:
+            for operators in search_operators(plan, self._inline_plan).rounds:
                 searches = [
                     scan_operator.fragments(self.context, values, rows_by_scan, self._limit(scan_operator))
                     for scan_operator in operators
@@ -282,7 +282,7 @@ class SelectRun(PlanRun):
             by_table: dict[int, list[Row]] = {}
             for scan, scanned in rows_by_scan.items():
                 by_table.setdefault(plan.scans[scan].table, []).extend(scanned)
-            self.result = evaluation.select(plan, self._bound_plan, values, by_table)
+            self.result = evaluation.select(plan, self._inline_plan, values, by_table)
             self.row_count = len(self.result)
             if not self._is_truncated or len(self.result) >= wanted:
                 break

@@ -1,9 +1,9 @@
 """Plans how the event loop evaluates a gathered statement itself, without PostgreSQL.
 
-The result is a *bound plan*: SQLite's SQL over the gathered rows or the parameters. searches.py and writes.py run it.
+The result is an *inline plan*: SQLite's SQL over the gathered rows or the parameters. searches.py and writes.py run it.
 It uses the translation of pushdown, so it knows no further operator or function. Each `plan_…` raises Untranslatable
 unless the statement has its shape.
-See docs/architecture/sql.md#bound-plans.
+See docs/architecture/sql.md#inline-plans.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ from functools import partial
 from typing import NamedTuple
 
 from nodes.sql import tree
-from nodes.sql.bound.evaluation import scratch_table
 from nodes.sql.gather import indexes
 from nodes.sql.gather.planner import certain_draws, sequence_in
+from nodes.sql.inline.evaluation import scratch_table
 from nodes.sql.plan import (
     CLOCKS,
     MAX_INSERTED_ROWS,
-    BoundChange,
-    BoundInsert,
-    BoundSelect,
-    BoundUpdate,
     GatherPlan,
     IndexedTable,
+    InlineChange,
+    InlineInsert,
+    InlineSelect,
+    InlineUpdate,
 )
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
@@ -52,8 +52,8 @@ class IndexedColumns(NamedTuple):
     opaque: set[int]
 
 
-class BoundPlanner:
-    """Makes the bound plan of one statement, from its typed tree `query` and its gathered `plan`.
+class InlinePlanner:
+    """Makes the inline plan of one statement, from its typed tree `query` and its gathered `plan`.
 
     `entry_of` is as in `GatherPlanner`.
     """
@@ -65,8 +65,8 @@ class BoundPlanner:
         self._plan = plan
         self._entry_of = entry_of
         self._names = names
-        self._draws: list[int] = []  # see `BoundInsert`
-        self._arrays: list[int] = []  # see `BoundInsert`
+        self._draws: list[int] = []  # see `InlineInsert`
+        self._arrays: list[int] = []  # see `InlineInsert`
 
     def _position(self, id: str, entries: list[TableDef]) -> int:
         """Returns the position among `entries` of the object with this id in the embedded database. Raises
@@ -80,7 +80,7 @@ class BoundPlanner:
 
     # -- SELECT
 
-    def plan_select(self) -> BoundSelect:
+    def plan_select(self) -> InlineSelect:
         """Plans a SELECT over inner and left joins of tables."""
         query = self._query
         plan = self._plan
@@ -104,7 +104,7 @@ class BoundPlanner:
         )
         # SQLite does not evaluate the OFFSET after LIMIT 0. So the LIMIT includes it, to become NULL along with it.
         sql += f" LIMIT {limit} + 0 * {offset} OFFSET {offset}"
-        return BoundSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
+        return InlineSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
 
     def _add_tables(self, scope: Scope) -> dict[str, str]:
         """Makes the columns of the query's tables known to the scope, as `r1.c0` and so on.
@@ -151,7 +151,7 @@ class BoundPlanner:
         }
         return stored, scope, opaque
 
-    def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> BoundInsert:
+    def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> InlineInsert:
         """Plans an INSERT of VALUES or of `SELECT * FROM unnest(…)` of parameters.
 
         It may have an ON CONFLICT DO NOTHING without a target. `table` includes its checks.
@@ -195,7 +195,9 @@ class BoundPlanner:
         rules += [f"({check.expression}) IS NOT 0" for check in table.checks]
         sql = f"WITH added ({', '.join([column.sql for column in table.columns])}) AS MATERIALIZED (VALUES {rows})"
         sql += f" SELECT {', '.join(outputs)} FROM added WHERE {joined('AND', rules or ['1'])}"
-        insert = BoundInsert(shard_sql(_short(sql)), len(value_lists), self._draws, sorted(indexed.sized), self._arrays)
+        insert = InlineInsert(
+            shard_sql(_short(sql)), len(value_lists), self._draws, sorted(indexed.sized), self._arrays
+        )
         if not is_values:
             self._plan.draws_per_row = counts
         return insert
@@ -251,7 +253,7 @@ class BoundPlanner:
         number = len(self._plan.parameters) + CLOCKS + len(self._draws)
         return TypedExpr(type, f"pg_int{types.BITS[type] // 8}(?{number})", may_fail=True)
 
-    def plan_update(self, indexed: IndexedColumns) -> BoundUpdate:
+    def plan_update(self, indexed: IndexedColumns) -> InlineUpdate:
         """Plans an UPDATE of one row by its key, which returns nothing."""
         query = self._query
         plan = self._plan
@@ -281,7 +283,7 @@ class BoundPlanner:
         # Django's `save()` sets every column, and most of them to the values that they have. So an UPDATE that sets all
         # columns probably changes no indexed one.
         sets_all_columns = len(changes) + len(table.primary_key) == len(table.visible)
-        return BoundUpdate(
+        return InlineUpdate(
             route=pushdown.route(table, equalities, pool, writes=True, changed=list(changes)),
             constants=pool.constants,
             condition=shard_sql(_short(condition)),
@@ -295,7 +297,7 @@ class BoundPlanner:
             tries_one_round=sets_all_columns or changes.keys().isdisjoint(opaque | tracked),
         )
 
-    def plan_change(self, indexed: IndexedColumns, is_delete: bool) -> BoundChange:
+    def plan_change(self, indexed: IndexedColumns, is_delete: bool) -> InlineChange:
         """Plans an UPDATE or a DELETE of one table, if it changes no key, and no action of a foreign key follows."""
         query = self._query
         plan = self._plan
@@ -320,9 +322,9 @@ class BoundPlanner:
         search = shard_sql(_short(f"SELECT {', '.join(names + new_row)} FROM {source}{condition}"))
         returning = None
         if outputs := [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]:
-            returning = BoundSelect(shard_sql(_short(f"SELECT {', '.join(outputs)} FROM {source}")), shard_sql(""))
+            returning = InlineSelect(shard_sql(_short(f"SELECT {', '.join(outputs)} FROM {source}")), shard_sql(""))
         folded = shard_sql(_short(self._folded(scope)))
-        return BoundChange(BoundSelect(search, folded), is_delete, returning, plain, sorted(indexed.sized))
+        return InlineChange(InlineSelect(search, folded), is_delete, returning, plain, sorted(indexed.sized))
 
     def _referenced_columns(self) -> set[int]:
         """Returns the positions of the written table's columns to which foreign keys refer."""

@@ -1,4 +1,4 @@
-"""Runs the bound plan of an INSERT, an UPDATE or a DELETE on the event loop (docs/architecture/sql.md#bound-plans).
+"""Runs the inline plan of an INSERT, an UPDATE or a DELETE on the event loop (docs/architecture/sql.md#inline-plans).
 
     InsertRun    compute the rows ──────────────────────────┐
     UpdateRun    the shard updates the row with this key ───┼── WriteOperators: rows, index entries and checks
@@ -18,17 +18,17 @@ from functools import partial
 
 from nodes.sql import sequences
 from nodes.sql.binding import MAX_KEY_BYTES, KeyRouter
-from nodes.sql.bound import evaluation
-from nodes.sql.bound.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
-from nodes.sql.bound.searches import SelectRun
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta, TableWriter
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, by_keys, together
 from nodes.sql.gather.rows import Row
+from nodes.sql.inline import evaluation
+from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
+from nodes.sql.inline.searches import SelectRun
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.plan import BoundChange, BoundInsert, BoundUpdate, GatherPlan, GatherStatement, ShardSql
+from nodes.sql.plan import GatherPlan, GatherStatement, InlineChange, InlineInsert, InlineUpdate, ShardSql
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.protocol.requests import Value
@@ -43,15 +43,15 @@ class WriteOperators:
     `writers` has a `TableWriter` for the table and for each of its `indexes`, by their ids.
     """
 
-    def __init__(self, plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | BoundChange) -> None:
+    def __init__(self, plan: GatherPlan, inline_plan: InlineInsert | InlineUpdate | InlineChange) -> None:
         stored = plan.tables[plan.written[0]]
         self.table = stored.table
         self.indexes = stored.indexes
-        if not isinstance(bound_plan, BoundInsert):
-            self.indexes = [stored.indexes[position] for position in bound_plan.indexes]
-        self.router = KeyRouter(self.table, bound_plan.route) if isinstance(bound_plan, BoundUpdate) else None
+        if not isinstance(inline_plan, InlineInsert):
+            self.indexes = [stored.indexes[position] for position in inline_plan.indexes]
+        self.router = KeyRouter(self.table, inline_plan.route) if isinstance(inline_plan, InlineUpdate) else None
         self.writers = {table.id: TableWriter(table) for table in [self.table, *self.indexes]}
-        self._sized = bound_plan.sized
+        self._sized = inline_plan.sized
         self._no_entries = {
             index.id: TableDelta(index) for position in plan.written for index in plan.tables[position].indexes
         }
@@ -92,9 +92,9 @@ class WriteOperators:
         return changes.checks(context, plan, {**self._no_entries, self.table.id: change}) if plan.references else []
 
 
-def write_operators(plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | BoundChange) -> WriteOperators:
+def write_operators(plan: GatherPlan, inline_plan: InlineInsert | InlineUpdate | InlineChange) -> WriteOperators:
     """Returns the plan's operators, which its first run builds."""
-    return operators_of(bound_plan, partial(WriteOperators, plan, bound_plan))
+    return operators_of(inline_plan, partial(WriteOperators, plan, inline_plan))
 
 
 class InsertRun(PlanRun):
@@ -105,16 +105,16 @@ class InsertRun(PlanRun):
     transaction can write those later, because they cannot violate a constraint.
     """
 
-    def __init__(self, bound_plan: BoundInsert, gathered: GatherStatement, context: ReadContext, seed: bytes) -> None:
+    def __init__(self, inline_plan: InlineInsert, gathered: GatherStatement, context: ReadContext, seed: bytes) -> None:
         super().__init__(gathered, context)
         self.skips_conflicts = False  # it first looks for the rows that ON CONFLICT DO NOTHING leaves out
         self.preferred_shards: Collection[str] = ()  # for rows with a hidden key
         self.may_buffer = False
         self.buffered: list[tuple[TableWriter, Row]] = []  # the index entries that it has left to the caller
         self.added: list[Row] = []
-        self._insert = bound_plan
+        self._insert = inline_plan
         self._seed = seed
-        self._operators = write_operators(gathered.plan, bound_plan)
+        self._operators = write_operators(gathered.plan, inline_plan)
 
     def rounds(self) -> Rounds:
         deltas = self.evaluate()
@@ -237,9 +237,9 @@ def _drawn_values(gathered: GatherStatement, draws: list[int]) -> list[Value]:
 class ChangeRun(PlanRun):
     """Runs an UPDATE or a DELETE that searches its rows. The shards test NOT NULL and CHECK."""
 
-    def __init__(self, bound_plan: BoundChange, gathered: GatherStatement, context: ReadContext) -> None:
+    def __init__(self, inline_plan: InlineChange, gathered: GatherStatement, context: ReadContext) -> None:
         super().__init__(gathered, context)
-        self._change = bound_plan
+        self._change = inline_plan
 
     def rounds(self) -> Rounds:
         plan = self.gathered.plan
@@ -272,15 +272,15 @@ class ChangeRun(PlanRun):
 class UpdateRun(PlanRun):
     """Runs an UPDATE by key. Its fragments all run on the row's `shard`, under the lock of the UPDATE."""
 
-    def __init__(self, bound_plan: BoundUpdate, gathered: GatherStatement, context: ReadContext) -> None:
+    def __init__(self, inline_plan: InlineUpdate, gathered: GatherStatement, context: ReadContext) -> None:
         super().__init__(gathered, context)
-        self._update = bound_plan
-        self._operators = write_operators(gathered.plan, bound_plan)
+        self._update = inline_plan
+        self._operators = write_operators(gathered.plan, inline_plan)
         self._values = evaluation.stored_values(gathered)
-        evaluation.check_folded(bound_plan.folded, self._values)
+        evaluation.check_folded(inline_plan.folded, self._values)
         router = self._operators.router
         assert router is not None, "an UPDATE by key has a route"
-        ((shard, locks),) = router.targets(self._values + bound_plan.constants, context.shards).items()
+        ((shard, locks),) = router.targets(self._values + inline_plan.constants, context.shards).items()
         self._locks: list[Lock] = locks
         self.shard = f"s{shard}"
 
@@ -288,7 +288,7 @@ class UpdateRun(PlanRun):
         """Yields a step that updates the row and returns its old and new values, and then any that change index
         entries.
 
-        The first step fails if a column changes that only PostgreSQL can handle (`BoundUpdate.opaque_changes`).
+        The first step fails if a column changes that only PostgreSQL can handle (`InlineUpdate.opaque_changes`).
         """
         update = self._update
         operators = self._operators
