@@ -1,8 +1,9 @@
 """A group changes its members one voter at a time, through entries in its own log (Ongaro's dissertation, chapter 4).
 
 A node joins as a learner and becomes a voter once it has caught up. Then the leaving node is removed. The operator's
-commands and the balancer's moves are kept in the cluster membership, which is part of the members of `s0` and reaches
-every node. Each group's current leader derives its `next_step` from it, so a change survives any number of failovers.
+commands and the balancer's group moves are kept in the cluster membership, which is part of the members of `s0` and
+reaches every node. Each group's current leader derives its `next_step` from it, so a change survives any number of
+failovers.
 
 *Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A former member may
 return to a group, because its node remembers how it has voted (`ReplicatedLog.tombstone`). Node numbers are never
@@ -22,7 +23,7 @@ from msgspec.structs import replace
 from nodes.core.locality import Locality
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import MAX_NODE, node_name
-from txstore.protocol.placement import BalancerSettings, MoveKind
+from txstore.protocol.placement import BalancerSettings, GroupMoveKind
 
 CONFIG_CHANGE_PREFIX = b"\xc1"  # starts an entry that changes the members; MessagePack never starts with this byte
 
@@ -36,15 +37,15 @@ class NodeDescriptor(msgspec.Struct, array_like=True, frozen=True):
     port: int
 
 
-class Move(msgspec.Struct, array_like=True, frozen=True):
+class GroupMove(msgspec.Struct, array_like=True, frozen=True):
     """Describes a decision of the balancer: `group` must get these `voters`, or split.
 
     If the move `hands_over`, the first voter also becomes the leader. `is_retired` says whether the group had split
     when this was planned. `cancel_slot` is 0 unless an operator or the balancer has cancelled the move: all memberships
-    from that slot of `s0` on say so. The other fields are as in MoveInfo (txstore/protocol/placement.py).
+    from that slot of `s0` on say so. The other fields are as in GroupMoveInfo (txstore/protocol/placement.py).
     """
 
-    kind: MoveKind
+    kind: GroupMoveKind
     group: str
     voters: tuple[int, ...]
     reason: str
@@ -60,9 +61,9 @@ class Move(msgspec.Struct, array_like=True, frozen=True):
 
     def is_irrevocable(self, members: Members) -> bool:
         """Returns whether a group with these members has taken the step after which the move cannot be cancelled."""
-        if self.kind == MoveKind.SPLIT:
+        if self.kind == GroupMoveKind.SPLIT:
             return members.split is not None
-        if self.kind in (MoveKind.MOVE, MoveKind.ADD_REPLICA):
+        if self.kind in (GroupMoveKind.MOVE, GroupMoveKind.ADD_REPLICA):
             return self.target in members.voters
         return members.voters == self.voters
 
@@ -86,8 +87,8 @@ class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
     deleted: dict[int, int] = {}
     settings: BalancerSettings = BalancerSettings()
     dead: tuple[int, ...] = ()
-    moves: tuple[Move, ...] = ()
-    ended_moves: tuple[Move, ...] = ()
+    moves: tuple[GroupMove, ...] = ()
+    ended_moves: tuple[GroupMove, ...] = ()
     last_move_id: int = 0
     localities: dict[int, Locality] = {}  # only those that the cluster identity lacks, or that have changed
 

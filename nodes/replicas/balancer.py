@@ -1,10 +1,11 @@
 """Runs the balancer on the leader of `s0`: collects the nodes' reports, logs its decisions, and answers operators.
 
 nodes/core/balancer/ makes all decisions. They are logged as a change of the `Members` of `s0`, whose field `membership`
-holds the cluster's nodes, the settings and the running moves. The leaders of the groups then carry out the moves
-(mover.py). Everything else here is in memory, and a new leader learns it again from the nodes' reports (reporter.py).
+holds the cluster's nodes, the settings and the running group moves. The leaders of the groups then carry these out
+(reconciler.py). Everything else here is in memory, and a new leader learns it again from the nodes' reports
+(reporter.py).
 
-*Invariant*: an operator's order, such as a move or the removal of a node, is confirmed only once `s0` has chosen
+*Invariant*: an operator's order, such as a group move or the removal of a node, is confirmed only once `s0` has chosen
 members that reflect it.
 """
 
@@ -29,7 +30,7 @@ from nodes.replicas.placement import Placement
 from nodes.replicas.reporter import REPORT_TICKS
 from txstore.errors import StoreError
 from txstore.protocol import ids
-from txstore.protocol.placement import CancelMove, MoveReplica, SplitShard
+from txstore.protocol.placement import CancelGroupMove, MoveReplica, SplitShard
 
 DOWN_TICKS = 3 * REPORT_TICKS  # a node is down if it is disconnected, or has not reported for this long
 BUSY_ROUND_TICKS = 8  # the time between two rounds of decisions while moves run or nodes leave; else REPORT_TICKS
@@ -122,15 +123,15 @@ class Balancer:
             return False
         response = AdminResponse(message.request_id, group.leader, True, state.membership)
         try:
-            if isinstance(command, CancelMove):
+            if isinstance(command, CancelGroupMove):
                 # While the request waits, the group may get a new move, which it does not mean.
-                command = CancelMove(command.group, move_to_cancel(state, command).id)
+                command = CancelGroupMove(command.group, move_to_cancel(state, command).id)
                 narrowed = replace(message, command=command)
                 self._requests[message.gateway, message.request_id] = _WaitingRequest(narrowed, request.arrived_at)
             if command is not None and (members := apply_order(state, command)) != group.configuration.members:
                 self._placement.reconfigure(group, members)
                 return False
-            if isinstance(command, CancelMove) and command.id in [move.id for move in state.membership.moves]:
+            if isinstance(command, CancelGroupMove) and command.id in [move.id for move in state.membership.moves]:
                 return False  # only the group's leader can tell whether the cancel has come in time
             if not isinstance(command, MembershipCommand):
                 response.view = placement_view(state, self._reports)

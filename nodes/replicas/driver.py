@@ -69,10 +69,10 @@ from nodes.replicas.gossip import Gossip
 from nodes.replicas.group import Group
 from nodes.replicas.interfaces import Replica
 from nodes.replicas.loader import ReplicaLoader, with_child_base
-from nodes.replicas.mover import Mover
 from nodes.replicas.outbox import Outbox
 from nodes.replicas.placement import Placement
 from nodes.replicas.quiescence import Quiescence
+from nodes.replicas.reconciler import Reconciler
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.reporter import Reporter
 from nodes.replicas.router import Router
@@ -176,7 +176,7 @@ class Driver:
         self.reporter = Reporter(self, self.placement, self.disk, self.gateway, self.boot)
         self.gossip = Gossip(self, self.placement)
         self.balancer = Balancer(self, self.placement)
-        self.mover = Mover(self, self.placement)
+        self.reconciler = Reconciler(self, self.placement)
         self.copy_limit = RateLimit()
 
     @property
@@ -368,7 +368,7 @@ class Driver:
         self.gateway.tick()
         self.sessions.tick(is_leaving=self.node in self.placement.membership.leaving)
         self.placement.tick()
-        self.mover.tick()
+        self.reconciler.tick()
         self.reporter.tick()
         self.balancer.tick()
         self.recovery_points.tick()

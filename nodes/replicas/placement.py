@@ -1,7 +1,8 @@
 """Tracks the members of all groups, and starts and removes this node's replicas (docs/architecture/cluster.md#members).
 
 Each leader announces its group's members to all nodes, when it is new or a change is settled. A new member then
-starts a replica, a former member deletes its own, and every node updates its routing. mover.py changes the members.
+starts a replica, a former member deletes its own, and every node updates its routing. reconciler.py changes the
+members.
 
 *Invariants*: the node joins a group, or deletes its store, only after the journal has recorded that. A replica that
 joins starts with an empty store. A deleted replica leaves a *tombstone*: a few records with its term and vote, or its

@@ -34,7 +34,7 @@ class LeaderRebalancer:
         self._caught_up_ticks = 0
         self._is_due = True
 
-    def on_move(self) -> None:
+    def on_group_move(self) -> None:
         """Notes that the balancer is moving the group. It may have made this node lead only as a stand-in."""
         self._is_due = True
 

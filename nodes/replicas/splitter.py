@@ -33,7 +33,7 @@ from nodes.storage.sqlite.split import CopySlots
 from txstore.errors import ReplicaStopped, StoreError
 from txstore.protocol import ids
 
-REQUEST_TICKS = 10_000 // TICK_MS  # a SplitRequest lapses after this long, unless mover.py repeats it
+REQUEST_TICKS = 10_000 // TICK_MS  # a SplitRequest lapses after this long, unless reconciler.py repeats it
 RETRY_TICKS = 100
 COPY_TIMEOUT_MS = 3_600_000
 CATCH_UP_IMAGES = 500  # catching up writes about this many rows in one turn of the event loop

@@ -20,7 +20,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.orders import ROWS, Operator
 from txstore.errors import BadRequest
-from txstore.protocol.placement import MoveKind, MoveReplica, MoveState, NodeState, PlacementView, SplitShard
+from txstore.protocol.placement import GroupMoveKind, GroupMoveState, MoveReplica, NodeState, PlacementView, SplitShard
 
 TABLE = (
     "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL, note TEXT)",
@@ -69,7 +69,7 @@ def test_a_cluster_grows_splits_and_shrinks_while_nodes_crash(seed: int, offset:
 
         def crash_and_settle() -> PlacementView:
             for _ in range(6):
-                view = operator.wait_for(lambda view: view.is_settled or view.moves[0].state == MoveState.RUNNING)
+                view = operator.wait_for(lambda view: view.is_settled or view.moves[0].state == GroupMoveState.RUNNING)
                 involved = (view.moves[0].source, view.moves[0].target, operator.driver.leader_of("s0"))
                 cluster.run(rng.randint(0, 600) * MS)
                 cluster.crash(victim := rng.choice([node for node in involved if node]))
@@ -142,7 +142,7 @@ def test_a_copy_keeps_its_rate_shows_its_progress_and_is_cancelled_if_its_target
         assert 0 < move.copied_bytes <= 9_000 < move.total_bytes
         cluster.crash(4)
         move = operator.settle().moves[0]
-        assert (move.state, move.phase) == (MoveState.CANCELLED, "n4 is down")
+        assert (move.state, move.phase) == (GroupMoveState.CANCELLED, "n4 is down")
         cluster.run_until(lambda: set(operator.members("s3").all) == {1, 2, 3})
 
 
@@ -155,14 +155,14 @@ def test_a_learner_without_a_store_is_not_promoted() -> None:
         cluster.run(3 * SECOND)
         assert operator.members("s3").learners == (4,)
         cluster.dropped = ()
-        assert operator.settle().moves[0].state == MoveState.DONE
+        assert operator.settle().moves[0].state == GroupMoveState.DONE
 
 
 @pytest.mark.long
 def test_a_move_that_a_split_has_overtaken_leaves_the_retired_shard_alone() -> None:
     with with_spare_node() as (cluster, operator):
         leader = cluster.leader_of("s1")
-        with patch.object(leader.driver.mover, "tick"):
+        with patch.object(leader.driver.reconciler, "tick"):
             operator.order(MoveReplica("s1", 3, 4))
             cluster.leader_of("s0").driver.balancer.tick = lambda: None
             cluster.split("s1")
@@ -220,7 +220,7 @@ def test_a_hot_shard_splits_unless_one_key_makes_it_hot(keys: int) -> None:
             update(count % keys)
             cluster.run(40 * MS)
         view = operator.order(None)
-        assert any(move.kind == MoveKind.SPLIT for move in view.moves) == (keys > 1)
+        assert any(move.kind == GroupMoveKind.SPLIT for move in view.moves) == (keys > 1)
         assert any("for one key" in each.message for each in view.obstacles) == (keys == 1)
 
 
@@ -239,7 +239,7 @@ def test_after_a_restart_the_balancer_goes_on_without_news_of_a_moving_child() -
         assert operator.order(None).moves[0].phase == "waiting for a leader"
         for node in (3, 4):
             cluster.start(node)
-        assert operator.settle().moves[0].state == MoveState.DONE
+        assert operator.settle().moves[0].state == GroupMoveState.DONE
 
 
 def test_a_node_that_leads_only_as_a_stand_in_during_a_move_hands_back() -> None:

@@ -18,7 +18,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import LockstepCluster, lockstep
 from tests.sim.orders import ROWS, Operator
 from txstore.errors import BadRequest
-from txstore.protocol.placement import CancelMove, MoveReplica, MoveState, NodeState, SplitShard
+from txstore.protocol.placement import CancelGroupMove, GroupMoveState, MoveReplica, NodeState, SplitShard
 
 TABLE = (
     "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL)",
@@ -42,13 +42,13 @@ def test_a_cancelled_split_does_not_happen_and_a_finished_one_stays() -> None:
         with patch.object(Drain, "tick"):  # as if a transaction stayed open
             operator.order(SplitShard("s1"))
             operator.wait_for(lambda view: view.moves[0].phase == "waiting for open transactions")
-            assert operator.order(CancelMove("s1")).moves[0].state == MoveState.CANCELLED
+            assert operator.order(CancelGroupMove("s1")).moves[0].state == GroupMoveState.CANCELLED
         cluster.run(5 * SECOND)
         assert operator.members("s1").split is None
         operator.order(SplitShard("s1"))
         operator.settle()
         with pytest.raises(BadRequest, match="too late, because s1 has split"):
-            operator.order(CancelMove("s1"))
+            operator.order(CancelGroupMove("s1"))
 
 
 def test_a_cancel_is_too_late_if_the_leader_splits_before_it_hears_of_it() -> None:
@@ -57,15 +57,15 @@ def test_a_cancel_is_too_late_if_the_leader_splits_before_it_hears_of_it() -> No
             operator.order(SplitShard("s1"))
             operator.wait_for(lambda view: view.moves[0].phase == "waiting for open transactions")
             answers = list[object]()
-            cluster.leader_of("s1").driver.mover.tick = lambda: None
-            operator.driver.gateway.rpc.placement(CancelMove("s1"), 20_000, answers.append)
+            cluster.leader_of("s1").driver.reconciler.tick = lambda: None
+            operator.driver.gateway.rpc.placement(CancelGroupMove("s1"), 20_000, answers.append)
             operator.wait_for(lambda view: view.moves[0].phase == "being cancelled")
             cluster.run(SECOND)
             assert not answers, "only the shard's leader can confirm the cancel"
-            cluster.request_split("s1")  # as its mover would go on doing
+            cluster.request_split("s1")  # as its reconciler would go on doing
         cluster.run_until(lambda: answers)
         assert "too late" in str(answers[0])
-        assert operator.settle().moves[0].state == MoveState.DONE
+        assert operator.settle().moves[0].state == GroupMoveState.DONE
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
@@ -80,13 +80,13 @@ def test_a_split_that_the_balancer_gives_up_is_cancelled_only_once_its_leader_kn
                 cluster.dropped = (MembersAnnouncement,)
             cluster.nodes[3].scripted_space = DiskSpace("little is free")
             cluster.run(4 * SECOND)
-            operator.driver.gateway.rpc.placement(CancelMove("s1"), 20_000, answers.append)
+            operator.driver.gateway.rpc.placement(CancelGroupMove("s1"), 20_000, answers.append)
             cluster.run(SECOND)
         cluster.run(5 * SECOND)
         assert (operator.members("s1").split is not None) == is_cut_off
         assert ("too late" in str(answers[0])) == is_cut_off
         move = operator.wait_for(lambda view: view.moves[0].ended_ms).moves[0]
-        assert move.state == (MoveState.DONE if is_cut_off else MoveState.CANCELLED)
+        assert move.state == (GroupMoveState.DONE if is_cut_off else GroupMoveState.CANCELLED)
 
 
 def test_a_move_needs_a_voter_with_room_for_a_copy_of_its_store() -> None:
@@ -99,7 +99,7 @@ def test_a_move_needs_a_voter_with_room_for_a_copy_of_its_store() -> None:
         leave_room_on()  # the balancer has yet to hear of this
         operator.order(MoveReplica("s1", 2, 4))
         move = operator.wait_for(lambda view: view.moves[0].ended_ms).moves[0]
-        assert move.state == MoveState.CANCELLED
+        assert move.state == GroupMoveState.CANCELLED
         assert "no voter has room for a copy" in move.phase
         for order in (MoveReplica("s1", 2, 4), MembershipCommand(MembershipAction.REMOVE, 2)):
             with pytest.raises(BadRequest, match="no voter has room for a copy"):
@@ -107,7 +107,7 @@ def test_a_move_needs_a_voter_with_room_for_a_copy_of_its_store() -> None:
         leave_room_on(1)  # n2 leads, and n3 is the next voter
         cluster.run(3 * SECOND)
         operator.order(MoveReplica("s1", 2, 4))
-        assert operator.settle().moves[0].state == MoveState.DONE
+        assert operator.settle().moves[0].state == GroupMoveState.DONE
 
 
 def test_a_cancelled_move_and_a_cancelled_removal_leave_the_replicas_where_they_are() -> None:
@@ -116,7 +116,7 @@ def test_a_cancelled_move_and_a_cancelled_removal_leave_the_replicas_where_they_
         operator.order(MoveReplica("s1", 3, 4))
         cluster.crash(4)
         cluster.run_until(lambda: operator.members("s1").learners)
-        assert operator.order(CancelMove("s1")).moves[0].state == MoveState.CANCELLED
+        assert operator.order(CancelGroupMove("s1")).moves[0].state == GroupMoveState.CANCELLED
         with pytest.raises(BadRequest, match="n4 would get it, but is down"):
             operator.order(MembershipCommand(MembershipAction.REMOVE, 3))
         cluster.start(4)
@@ -152,7 +152,7 @@ def test_the_answer_to_a_cancel_is_true_at_any_moment(
             cluster.start(2)
         refusal = ""
         try:
-            operator.order(CancelMove("s1"))
+            operator.order(CancelGroupMove("s1"))
         except BadRequest as error:
             refusal = str(error)
         cluster.run(12 * SECOND)
@@ -168,4 +168,4 @@ def test_an_order_for_a_new_shard_waits_for_its_first_report() -> None:
         cluster.run_until(lambda: "s1" not in operator.driver.shards.names)
         cluster.timeline.at(SECOND, lambda: setattr(cluster, "dropped", ()))
         operator.order(SplitShard(operator.driver.shards.names[0]))
-        assert [move.state for move in operator.settle().moves] == [MoveState.DONE] * 2
+        assert [move.state for move in operator.settle().moves] == [GroupMoveState.DONE] * 2

@@ -32,7 +32,7 @@ UNDEFINED_TABLE = "42P01"
 
 @contextmanager
 def restoring_cluster() -> Iterator[LockstepCluster]:
-    """The restores take no named lock, so the nodes must not sweep. MOVE_OBJECTS needs several batches."""
+    """The restores take no named lock, so the nodes must not sweep. PUBLISH_OBJECTS needs several batches."""
     with (
         patch.object(TemporarySweeper, "tick", lambda self: None),
         patch.object(publishing, "MAX_CHANGE_BYTES", 1_200),
@@ -64,7 +64,7 @@ class Restore:
 
     def prepare(self) -> Call:
         """Runs the publishing transaction up to its COMMIT, and returns that."""
-        statements = [system_statement(restoring.MOVE_OBJECTS, (self._namespace, False))]
+        statements = [system_statement(restoring.PUBLISH_OBJECTS, (self._namespace, False))]
         if self._adopts:
             statements = [CREATE.format(table) for table in self.tables]
             statements += [system_statement(restoring.ADOPT_ROWS, (self._namespace, table)) for table in self.tables]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from txstore.protocol.placement import (
     BalancerSettings,
+    GroupMoveInfo,
     GroupPlacement,
-    MoveInfo,
     NodePlacement,
     Obstacle,
     PlacementView,
@@ -28,8 +28,8 @@ def placement(nodes: int = 4, shards: int = 3) -> PlacementView:
         groups.append(GroupPlacement(f"s{at + 1}", voters, learners, leader, size, load, not at, False, slots, down))
     retired = GroupPlacement(f"s{shards + 1}", (1, 2, 3), (), 1, 900 * MIB, 0, is_retired=True, slots=(0, 511))
     moves = [
-        MoveInfo(2, "move", "s1", 1, 4, "n4 has less data", "running", NOW_MS, 0, "copying", 25 * MIB, 100 * MIB),
-        MoveInfo(1, "split", retired.group, 0, 0, "it is too large", "done", NOW_MS - 9_000, NOW_MS - 5_000),
+        GroupMoveInfo(2, "move", "s1", 1, 4, "n4 has less data", "running", NOW_MS, 0, "copying", 25 * MIB, 100 * MIB),
+        GroupMoveInfo(1, "split", retired.group, 0, 0, "it is too large", "done", NOW_MS - 9_000, NOW_MS - 5_000),
     ]
     obstacles = [Obstacle("s2", "it cannot move while n3 is down")]
     found = [_node(node, groups[1:]) for node in range(1, nodes + 1)]

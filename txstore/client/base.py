@@ -34,7 +34,14 @@ from txstore.errors import BadRequest, NotFound, OutcomeUnknown, ResultsLost, Un
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.lock_table import Fence, conditions_of
-from txstore.protocol.placement import BalancerOrder, CancelMove, ChangeSettings, MoveReplica, PlacementView, SplitShard
+from txstore.protocol.placement import (
+    BalancerOrder,
+    CancelGroupMove,
+    ChangeSettings,
+    MoveReplica,
+    PlacementView,
+    SplitShard,
+)
 from txstore.protocol.requests import TxnFilter, TxnState
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
@@ -659,7 +666,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         The balancer then leaves the group alone for five minutes, except for repairs. The call needs the operators'
         credential. Raises `BadRequest` if it is too late, and `NotFound` if the group has had no move lately.
         """
-        return await self._order_balancer(CancelMove(group), timeout)
+        return await self._order_balancer(CancelGroupMove(group), timeout)
 
     async def configure_balancer(self, /, timeout: float | None = None, **changes: int) -> PlacementView:
         """Changes settings of the balancer, and returns the `PlacementView` once the change is recorded.

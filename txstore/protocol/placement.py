@@ -22,8 +22,8 @@ class NodeState(StrEnum):
     __repr__ = str.__repr__  # users see a plain string
 
 
-class MoveKind(StrEnum):
-    """The kind of change that a move makes to its group."""
+class GroupMoveKind(StrEnum):
+    """The kind of change that a group move makes."""
 
     MOVE = "move"  # moves a replica to another node
     ADD_REPLICA = "add"
@@ -34,8 +34,8 @@ class MoveKind(StrEnum):
     __repr__ = str.__repr__  # users see a plain string
 
 
-class MoveState(StrEnum):
-    """Whether a move is running, or how it has ended."""
+class GroupMoveState(StrEnum):
+    """Whether a group move is running, or how it has ended."""
 
     RUNNING = "running"
     DONE = "done"
@@ -53,7 +53,7 @@ MAX_INITIAL_SHARDS = 999  # of a new cluster
 class BalancerSettings(msgspec.Struct, array_like=True, frozen=True):
     """The settings by which operators steer the balancer.
 
-    A paused balancer finishes its running moves, and then follows only the orders of operators.
+    A paused balancer finishes its running group moves, and then follows only the orders of operators.
     """
 
     is_paused: bool = False
@@ -103,17 +103,18 @@ class GroupPlacement(msgspec.Struct, array_like=True, frozen=True):
     unavailable: tuple[int, ...] = ()
 
 
-class MoveInfo(msgspec.Struct, array_like=True, frozen=True):
-    """Describes a move or a split. `source` gives up a replica or the leadership, and `target` gets it; either may
-    be 0. `phase` says what a running move is doing, or why it was cancelled. Times are in milliseconds since 1970."""
+class GroupMoveInfo(msgspec.Struct, array_like=True, frozen=True):
+    """Describes a group move or a split. `source` gives up a replica or the leadership, and `target` gets it; either
+    may be 0. `phase` says what a running move is doing, or why it was cancelled. Times are in milliseconds since
+    1970."""
 
     id: int
-    kind: MoveKind
+    kind: GroupMoveKind
     group: str
     source: int
     target: int
     reason: str
-    state: MoveState
+    state: GroupMoveState
     begun_ms: int
     ended_ms: int = 0
     phase: str = ""
@@ -134,7 +135,7 @@ class PlacementView(msgspec.Struct, array_like=True, frozen=True):
 
     nodes: list[NodePlacement]
     groups: list[GroupPlacement]
-    moves: list[MoveInfo]
+    moves: list[GroupMoveInfo]
     obstacles: list[Obstacle]
     settings: BalancerSettings
     is_settled: bool
@@ -154,7 +155,7 @@ class MoveReplica(msgspec.Struct, array_like=True, frozen=True, tag="move"):
     target: int
 
 
-class CancelMove(msgspec.Struct, array_like=True, frozen=True, tag="cancel"):
+class CancelGroupMove(msgspec.Struct, array_like=True, frozen=True, tag="cancel"):
     """An operator's order to cancel the running move or split of `group`, or only the one with this `id`."""
 
     group: str
@@ -170,4 +171,4 @@ class ChangeSettings(msgspec.Struct, array_like=True, frozen=True, tag="settings
     changes: dict[str, int | bool]
 
 
-BalancerOrder = SplitShard | MoveReplica | CancelMove | ChangeSettings
+BalancerOrder = SplitShard | MoveReplica | CancelGroupMove | ChangeSettings

@@ -13,16 +13,23 @@ from msgspec.structs import asdict, replace
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.planner import CANCELLED, begin, cancel, replica_move, split_move
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, size_text
-from nodes.core.membership import ClusterMembership, Members, MembershipAction, MembershipCommand, Move, apply_command
+from nodes.core.membership import (
+    ClusterMembership,
+    GroupMove,
+    Members,
+    MembershipAction,
+    MembershipCommand,
+    apply_command,
+)
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import node_name, node_names
 from txstore.protocol.placement import (
     MAX_REPLICAS,
     BalancerOrder,
     BalancerSettings,
-    CancelMove,
+    CancelGroupMove,
     ChangeSettings,
-    MoveKind,
+    GroupMoveKind,
     MoveReplica,
     SplitShard,
 )
@@ -50,7 +57,7 @@ def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -
             _check_removal(constraints, after, order)
             _check_targets(after, order)
         return changed or members
-    if isinstance(order, CancelMove):
+    if isinstance(order, CancelGroupMove):
         return replace(members, membership=_cancel_moves(state, state.membership, [move_to_cancel(state, order)]))
     if isinstance(order, ChangeSettings):
         settings = _settings(state.membership.settings, order)
@@ -127,18 +134,18 @@ def _check_targets(after: Constraints, command: MembershipCommand) -> None:
             planned[host] += group.used_bytes
 
 
-def _is_for_leaving(move: Move, node: int) -> bool:
+def _is_for_leaving(move: GroupMove, node: int) -> bool:
     """Returns whether the move takes a replica off a node that was leaving."""
     return move.source == node and node not in move.voters and move.reason != ORDERED
 
 
-def _cancel_moves(state: ClusterState, membership: ClusterMembership, cancelled: list[Move]) -> ClusterMembership:
+def _cancel_moves(state: ClusterState, membership: ClusterMembership, cancelled: list[GroupMove]) -> ClusterMembership:
     """Cancels those of the moves that are running."""
     moves = [cancel(state, move, CANCELLED) if move in cancelled else move for move in membership.moves]
     return replace(membership, moves=tuple(moves))
 
 
-def move_to_cancel(state: ClusterState, order: CancelMove) -> Move:
+def move_to_cancel(state: ClusterState, order: CancelGroupMove) -> GroupMove:
     """Returns the move that the order means, which can be cancelled or is so already. Raises BadRequest or NotFound."""
     name = order.group
     membership = state.membership
@@ -191,15 +198,17 @@ def is_early(state: ClusterState, order: SplitShard | MoveReplica) -> bool:
 def _busy_reason(constraints: Constraints, group: GroupState) -> str:
     """Returns why the group cannot take an order at the moment, or ""."""
     if (move := constraints.moves.get(group.name)) is not None:
-        return f"it is being {'split' if move.kind == MoveKind.SPLIT else 'moved'}, so try again when that has ended"
+        return (
+            f"it is being {'split' if move.kind == GroupMoveKind.SPLIT else 'moved'}, so try again when that has ended"
+        )
     return "" if group.is_current else "it has no leader, or its members are changing, so try again soon"
 
 
-def _split(constraints: Constraints, order: SplitShard) -> Move | None:
+def _split(constraints: Constraints, order: SplitShard) -> GroupMove | None:
     """Returns the split that the order asks for, or None if it is running or done. Raises BadRequest or NotFound."""
     running = constraints.moves.get(order.group)
     retired = constraints.state.shards.retired
-    is_running = running is not None and running.kind == MoveKind.SPLIT and not running.cancel_slot
+    is_running = running is not None and running.kind == GroupMoveKind.SPLIT and not running.cancel_slot
     if order.group in [f"s{shard}" for shard in retired] or is_running:
         return None
     group = _group(constraints.state, order.group)
@@ -210,7 +219,7 @@ def _split(constraints: Constraints, order: SplitShard) -> Move | None:
     return split_move(group, ORDERED)
 
 
-def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
+def _move(constraints: Constraints, order: MoveReplica) -> GroupMove | None:
     """Returns the move that the order asks for. Raises BadRequest or NotFound.
 
     Returns None for a repeated order: the group's latest move, running or done, is already this one.
@@ -224,7 +233,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
     ]
     for last in earlier[-1:]:
         is_cancelled = last.is_being_cancelled(group.members) if last in state.membership.moves else last.cancel_reason
-        if (last.kind, last.source, last.target) == (MoveKind.MOVE, source, target) and not is_cancelled:
+        if (last.kind, last.source, last.target) == (GroupMoveKind.MOVE, source, target) and not is_cancelled:
             return None
     if target not in state.nodes:
         raise NotFound(f"there is no node {node_name(target)}: add it first; nothing happened")
@@ -236,7 +245,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
     return move
 
 
-def _move_obstacle(constraints: Constraints, group: GroupState, move: Move) -> str:
+def _move_obstacle(constraints: Constraints, group: GroupState, move: GroupMove) -> str:
     """Returns why the replica cannot go to the move's target, or ""."""
     target = move.target
     if group.is_retired:

@@ -1,4 +1,4 @@
-"""Maps the state of a cluster to the balancer's next move (docs/architecture/cluster.md#balancer).
+"""Maps the state of a cluster to the next group move (docs/architecture/cluster.md#balancer).
 
 The rules have a fixed order: repair, spread over hosts and zones, relieve disks, split by size, even out replicas, even
 out leaders, and split by load. This resembles the allocator of CockroachDB and the schedulers of TiKV's placement
@@ -22,9 +22,9 @@ from msgspec.structs import replace
 from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, size_text
 from nodes.core.locality import Locality
-from nodes.core.membership import ClusterMembership, Members, Move, remove_from_cluster
+from nodes.core.membership import ClusterMembership, GroupMove, Members, remove_from_cluster
 from txstore.protocol.ids import node_name, node_names
-from txstore.protocol.placement import MoveKind, Obstacle
+from txstore.protocol.placement import GroupMoveKind, Obstacle
 
 MIN_WEIGHT = 1 << 20  # a smaller shard counts as this many bytes, so small shards are spread by their number
 TOLERANCE = 0.1  # nothing moves between two nodes that are both this close to the mean, or to each other
@@ -38,7 +38,7 @@ LEFT_ALONE_MS = 300_000  # after such a cancel
 ENDED_KEPT = 20  # the membership keeps this many ended moves
 
 
-def next_move(state: ClusterState) -> Move | None:
+def next_group_move(state: ClusterState) -> GroupMove | None:
     """Returns the move or split that should begin now, or None.
 
     At most `max_moves` run at once. Moves of groups without a leader copy nothing, and so do not count towards that
@@ -53,12 +53,12 @@ def next_move(state: ClusterState) -> Move | None:
     limit = state.membership.settings.max_moves
     if len(copying) < limit:
         for finding in Planner(state).findings():
-            if isinstance(finding, Move):
+            if isinstance(finding, GroupMove):
                 return finding if _is_rebuild(state, finding) or len(running) < limit else None
     return None
 
 
-def _is_rebuild(state: ClusterState, move: Move) -> bool:
+def _is_rebuild(state: ClusterState, move: GroupMove) -> bool:
     """Returns whether the move replaces or removes a replica that is down or has no store."""
     return move.source in state.groups[move.group].unavailable
 
@@ -74,7 +74,7 @@ def advance(state: ClusterState) -> Members:
     expired = _expired_shards(state)
     remaining = {name: group for name, group in state.groups.items() if group.shard not in expired}
     membership = replace(state.membership, deleted=state.membership.deleted | expired, localities=_localities(state))
-    while (move := next_move(replace(state, groups=remaining, membership=membership))) is not None:
+    while (move := next_group_move(replace(state, groups=remaining, membership=membership))) is not None:
         membership = begin(membership, move, state.clock_ms)
     members = replace(state.groups[SYSTEM_SHARD].members, membership=membership)
     for node in state.membership.leaving:
@@ -83,20 +83,20 @@ def advance(state: ClusterState) -> Members:
     return members
 
 
-def begin(membership: ClusterMembership, move: Move, clock_ms: int) -> ClusterMembership:
+def begin(membership: ClusterMembership, move: GroupMove, clock_ms: int) -> ClusterMembership:
     """Returns the membership with the move as a running one, which gets the next id."""
     begun = replace(move, id=membership.last_move_id + 1, begun_ms=clock_ms)
     return replace(membership, moves=(*membership.moves, begun), last_move_id=begun.id)
 
 
-def cancel(state: ClusterState, move: Move, reason: str) -> Move:
-    """Marks a running move. It ends only once its group has confirmed that (mover.py), because a leader that has not
-    heard of the cancel goes on.
+def cancel(state: ClusterState, move: GroupMove, reason: str) -> GroupMove:
+    """Marks a running move. It ends only once its group has confirmed that (reconciler.py), because a leader that has
+    not heard of the cancel goes on.
     """
     return replace(move, cancel_reason=reason, cancel_slot=move.cancel_slot or state.membership_slot + 1)
 
 
-def replica_move(group: GroupState, source: int, target: int, reason: str) -> Move:
+def replica_move(group: GroupState, source: int, target: int, reason: str) -> GroupMove:
     """Returns the move of a replica from `source` to `target`, which inherits its rank among the voters. Without a
     source (0) it adds a replica, and without a target it removes one.
     """
@@ -104,23 +104,23 @@ def replica_move(group: GroupState, source: int, target: int, reason: str) -> Mo
     ranked = [target if node == source else node for node in (*group.voters, 0)]
     voters = tuple([node for node in ranked if node])
     if source and target:
-        kind = MoveKind.MOVE
+        kind = GroupMoveKind.MOVE
     elif target:
-        kind = MoveKind.ADD_REPLICA
+        kind = GroupMoveKind.ADD_REPLICA
     else:
-        kind = MoveKind.REMOVE_REPLICA
+        kind = GroupMoveKind.REMOVE_REPLICA
     # The first voter is the preferred leader, so its replacement takes the leadership too.
     hands_over = source == group.voters[0]
-    return Move(kind, group.name, voters, reason, source, target, hands_over, group.is_retired)
+    return GroupMove(kind, group.name, voters, reason, source, target, hands_over, group.is_retired)
 
 
-def split_move(group: GroupState, reason: str) -> Move:
-    return Move(MoveKind.SPLIT, group.name, group.voters, reason)
+def split_move(group: GroupState, reason: str) -> GroupMove:
+    return GroupMove(GroupMoveKind.SPLIT, group.name, group.voters, reason)
 
 
-def _leader_move(group: GroupState, target: int, reason: str) -> Move:
+def _leader_move(group: GroupState, target: int, reason: str) -> GroupMove:
     voters = (target, *[node for node in group.voters if node != target])
-    return Move(MoveKind.LEADER, group.name, voters, reason, group.voters[0], target, hands_over=True)
+    return GroupMove(GroupMoveKind.LEADER, group.name, voters, reason, group.voters[0], target, hands_over=True)
 
 
 def mark_dead(state: ClusterState) -> ClusterState:
@@ -151,7 +151,7 @@ def _end_moves(state: ClusterState) -> ClusterMembership:
     that cannot proceed.
     """
     constraints = Constraints(state)
-    running: list[Move] = []
+    running: list[GroupMove] = []
     ended = list(state.membership.ended_moves)
     for move in state.membership.moves:
         group = state.groups[move.group]
@@ -173,8 +173,8 @@ def _end_moves(state: ClusterState) -> ClusterMembership:
     return replace(state.membership, moves=tuple(running), ended_moves=tuple(ended[-ENDED_KEPT:]))
 
 
-def _is_done(constraints: Constraints, move: Move, group: GroupState) -> bool:
-    if move.kind == MoveKind.SPLIT:
+def _is_done(constraints: Constraints, move: GroupMove, group: GroupState) -> bool:
+    if move.kind == GroupMoveKind.SPLIT:
         return group.is_retired
     first = move.voters[0]
     is_handover_due = (
@@ -183,7 +183,7 @@ def _is_done(constraints: Constraints, move: Move, group: GroupState) -> bool:
     return group.is_current and group.voters == move.voters and not is_handover_due
 
 
-def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> str:
+def _cancel_reason(constraints: Constraints, move: GroupMove, group: GroupState) -> str:
     """Returns why a running move must be cancelled, or "".
 
     Nothing has to be undone: a leader drops a learner that no move names, and a repair removes a surplus voter.
@@ -192,7 +192,7 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
     dead = constraints.state.membership.dead
     lost = [node for node in move.voters if node not in nodes or node in dead or nodes[node].down_ms > GIVE_UP_MS]
     for node in move.voters:
-        if move.kind == MoveKind.SPLIT or node not in group.voters:
+        if move.kind == GroupMoveKind.SPLIT or node not in group.voters:
             if node not in constraints.staying:
                 return f"{node_name(node)} is leaving"
             if node in lost:
@@ -285,7 +285,7 @@ class Planner:
             totals[self._constraints.goal(group)[0]] += measure(group)
         return totals
 
-    def findings(self) -> Iterator[Move | Obstacle]:
+    def findings(self) -> Iterator[GroupMove | Obstacle]:
         """Yields what should be done, most urgent first, and what cannot be done. Only the first move is valid."""
         constraints = self._constraints
         # Live groups are repaired first, and among them those with the fewest available replicas.
@@ -299,7 +299,10 @@ class Planner:
         yield from self._split_by_size()
         if not all(constraints.is_up(node) for node in constraints.alive):
             return  # that node will soon be back or dead, and either changes the shares
-        if any(move.kind in (MoveKind.ADD_REPLICA, MoveKind.REMOVE_REPLICA) for move in constraints.moves.values()):
+        if any(
+            move.kind in (GroupMoveKind.ADD_REPLICA, GroupMoveKind.REMOVE_REPLICA)
+            for move in constraints.moves.values()
+        ):
             return  # more of them may follow
         if any(constraints.relieves_disk(move) for move in constraints.moves.values()):
             return  # more shards may have to leave that disk, which changes the shares of their targets
@@ -307,7 +310,7 @@ class Planner:
         yield from self._even_out(self._system, self._system_replicas)
         # The remaining rules count leaders and loads, so they wait until only handovers are running.
         is_whole = all(live.is_current or live.name in constraints.moves for live in self._live)
-        if is_whole and all(move.kind == MoveKind.LEADER for move in constraints.moves.values()):
+        if is_whole and all(move.kind == GroupMoveKind.LEADER for move in constraints.moves.values()):
             yield from self._system_leaders()
             yield from self._leaders_by_load()
             yield from self._leaders_by_count()
@@ -315,7 +318,7 @@ class Planner:
 
     # -- replicas
 
-    def _repair(self, group: GroupState) -> Move | Obstacle | None:
+    def _repair(self, group: GroupState) -> GroupMove | Obstacle | None:
         """Returns the move that replaces a leaving or dead voter, or corrects the number of voters. Returns an Obstacle
         if no such move is possible, and None if none is needed.
         """
@@ -371,7 +374,7 @@ class Planner:
 
         return min(self._constraints.targets(group, source), key=rank, default=0)
 
-    def _spread(self) -> Iterator[Move | Obstacle]:
+    def _spread(self) -> Iterator[GroupMove | Obstacle]:
         """Yields the moves that separate replicas which share a host or a zone."""
         crowding = self._constraints.crowding
         for group in self._system + self._shards:
@@ -386,7 +389,7 @@ class Planner:
             elif before[0]:
                 yield Obstacle(group.name, f"{reason}, but no other host can take it: add a node")
 
-    def _relieve_disks(self) -> Iterator[Move | Obstacle]:
+    def _relieve_disks(self) -> Iterator[GroupMove | Obstacle]:
         """Yields the moves that take shards off the disks that are filling, the largest shard first.
 
         A target keeps ample room, so that it need not pass the shard on.
@@ -421,7 +424,7 @@ class Planner:
             return constraints.has_room(target, size)
         return constraints.has_ample_room(target, size)
 
-    def _even_out(self, groups: list[GroupState], totals: Counter[int]) -> Iterator[Move]:
+    def _even_out(self, groups: list[GroupState], totals: Counter[int]) -> Iterator[GroupMove]:
         """Yields at most one move, from a full node to an empty one. It lowers the sum of the squared `totals`."""
         constraints = self._constraints
         mean = sum([totals[node] for node in constraints.alive]) / max(1, len(constraints.alive))
@@ -475,7 +478,7 @@ class Planner:
         """
         since_ms = self._state.clock_ms - HAND_BACK_AFTER_MS
         recent = [move for move in self._state.membership.ended_moves if move.ended_ms > since_ms]
-        given_up = {(move.group, move.source) for move in recent if move.kind == MoveKind.LEADER}
+        given_up = {(move.group, move.source) for move in recent if move.kind == GroupMoveKind.LEADER}
         handovers = [
             (group, group.voters[0], node)
             for group in groups
@@ -485,7 +488,7 @@ class Planner:
         ]
         return sorted(handovers, key=lambda handover: totals[handover[2]] - totals[handover[1]])
 
-    def _system_leaders(self) -> Iterator[Move]:
+    def _system_leaders(self) -> Iterator[GroupMove]:
         """Yields handovers that spread the leaders of the system groups.
 
         Among equally useful ones the oracle's comes last, because all transactions wait for it.
@@ -507,7 +510,7 @@ class Planner:
         is_overloaded = 0 < self._settings.split_load < high and high > LOAD_GAP * low
         return is_overloaded and TOLERANCE * (high - low) < load < (high - low) / LOAD_GAP
 
-    def _leaders_by_load(self) -> Iterator[Move]:
+    def _leaders_by_load(self) -> Iterator[GroupMove]:
         """Yields handovers that relieve an overloaded node. For equal gaps between two nodes, the busiest shard comes
         first.
         """
@@ -517,7 +520,7 @@ class Planner:
                 reason = f"{node_name(source)} serves {loads[source]:,} requests per second, and {node_name(target)}"
                 yield _leader_move(group, target, f"{reason} serves {loads[target]:,}")
 
-    def _leaders_by_count(self) -> Iterator[Move]:
+    def _leaders_by_count(self) -> Iterator[GroupMove]:
         """Yields handovers that even out how many groups each node leads, preferring idle shards for equal gaps.
 
         The oracle's work grows with the cluster. It counts as two groups with three nodes, and as more than a node's
@@ -536,13 +539,13 @@ class Planner:
 
     # -- splits
 
-    def _split(self, group: GroupState, reason: str, futility: str) -> Move | Obstacle:
+    def _split(self, group: GroupState, reason: str, futility: str) -> GroupMove | Obstacle:
         """Returns the split, or an Obstacle if it is impossible or `futility` says why it would not help."""
         if obstacle := futility or self._constraints.split_obstacle(group):
             return Obstacle(group.name, f"{reason}, but it is not split: {obstacle}")
         return split_move(group, reason)
 
-    def _split_by_size(self) -> Iterator[Move | Obstacle]:
+    def _split_by_size(self) -> Iterator[GroupMove | Obstacle]:
         limit = self._settings.split_bytes
         large = [shard for shard in self._free if shard.shard and 0 < limit < shard.used_bytes]
         for group in sorted(large, key=lambda shard: -shard.used_bytes):
@@ -557,7 +560,7 @@ class Planner:
         sibling = self._state.groups.get(f"s{sum(shards.children_of(parent)) - group.shard}") if parent else None
         return sibling is not None and not sibling.is_retired and group.used_bytes > MAX_SKEW * sibling.used_bytes
 
-    def _split_by_load(self) -> Iterator[Move | Obstacle]:
+    def _split_by_load(self) -> Iterator[GroupMove | Obstacle]:
         """Yields the splits of shards that have stayed hot, if half of such a shard could then relieve its leader."""
         hot = [group for group in self._shards if group.hot_ms > self._settings.split_load_after_s * 1_000]
         for group in sorted(hot, key=lambda shard: -shard.load):

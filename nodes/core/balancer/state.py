@@ -12,10 +12,10 @@ import msgspec
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.locality import Locality, count_neighbors
-from nodes.core.membership import ClusterMembership, Members, Move
+from nodes.core.membership import ClusterMembership, GroupMove, Members
 from nodes.sql.shard_map import ShardMap
 from txstore.protocol.ids import node_name, node_names
-from txstore.protocol.placement import MoveKind
+from txstore.protocol.placement import GroupMoveKind
 
 DISK_MARGIN = 1.25  # a copy needs this multiple of the store's size, because a store grows while it is copied
 AMPLE_CUSHIONS = 2  # a disk has ample room with this many cushions to spare, and is filling with less than one
@@ -127,9 +127,9 @@ class Constraints:
         for move in membership.moves:
             if move.source not in move.voters and move.group in state.groups:
                 self._released[move.source] += state.groups[move.group].used_bytes
-            if move.kind == MoveKind.SPLIT:
+            if move.kind == GroupMoveKind.SPLIT:
                 growing = move.voters
-            elif move.kind in (MoveKind.MOVE, MoveKind.ADD_REPLICA):
+            elif move.kind in (GroupMoveKind.MOVE, GroupMoveKind.ADD_REPLICA):
                 growing = (move.target,)
             else:
                 growing = ()
@@ -195,10 +195,10 @@ class Constraints:
         node_state = self.state.nodes[node]
         return self.is_up(node) and node_state.spare_bytes + self._released[node] < node_state.cushion_bytes
 
-    def relieves_disk(self, move: Move) -> bool:
+    def relieves_disk(self, move: GroupMove) -> bool:
         """Returns whether the move takes a replica off a node that is close to refusing writes at present."""
         source = self.state.nodes.get(move.source)
-        return move.kind == MoveKind.MOVE and source is not None and source.spare_bytes < source.cushion_bytes
+        return move.kind == GroupMoveKind.MOVE and source is not None and source.spare_bytes < source.cushion_bytes
 
     def has_ample_room(self, node: int, size: int) -> bool:
         """Returns whether the node would be far from filling with a further store of `size` bytes."""

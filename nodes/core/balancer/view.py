@@ -8,13 +8,13 @@ from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.messages import NodeReport
 from nodes.core.balancer.planner import Planner, mark_dead
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState
-from nodes.core.membership import Move
+from nodes.core.membership import GroupMove
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import (
+    GroupMoveInfo,
+    GroupMoveKind,
+    GroupMoveState,
     GroupPlacement,
-    MoveInfo,
-    MoveKind,
-    MoveState,
     NodePlacement,
     NodeState,
     Obstacle,
@@ -89,22 +89,22 @@ def _group(state: ClusterState, group: GroupState) -> GroupPlacement:
     )
 
 
-def _move(move: Move) -> MoveInfo:
+def _move(move: GroupMove) -> GroupMoveInfo:
     """Describes a move that has ended."""
-    state = MoveState.CANCELLED if move.cancel_reason else MoveState.DONE
-    info = MoveInfo(move.id, move.kind, move.group, move.source, move.target, move.reason, state, move.begun_ms)
+    state = GroupMoveState.CANCELLED if move.cancel_reason else GroupMoveState.DONE
+    info = GroupMoveInfo(move.id, move.kind, move.group, move.source, move.target, move.reason, state, move.begun_ms)
     return replace(info, ended_ms=move.ended_ms, phase=move.cancel_reason)
 
 
-def _running(move: Move, group: GroupState, reports: dict[int, NodeReport]) -> MoveInfo:
+def _running(move: GroupMove, group: GroupState, reports: dict[int, NodeReport]) -> GroupMoveInfo:
     """Describes a running move, with the phase that its group's members and its leader's report show."""
-    info = replace(_move(move), state=MoveState.RUNNING)
+    info = replace(_move(move), state=GroupMoveState.RUNNING)
     report = reports[group.leader].leads.get(group.name) if group.leader in reports else None
     if report is None:
         return replace(info, phase="waiting for a leader")
     if move.is_being_cancelled(group.members):
         return replace(info, phase="being cancelled")
-    if move.kind == MoveKind.SPLIT:
+    if move.kind == GroupMoveKind.SPLIT:
         return replace(info, phase=report.phase or "starting")
     if move.target and move.target not in group.voters:
         phase = f"copying to {node_name(move.target)}" if move.target in group.members.learners else "starting"

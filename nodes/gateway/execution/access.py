@@ -509,7 +509,7 @@ class LockingAccess:
         self.deferred = [check for check in self.deferred if self.is_deferred(check)]
         return due
 
-    def move_modes(self, new_name: Callable[[str], str | None]) -> None:
+    def rename_modes(self, new_name: Callable[[str], str | None]) -> None:
         """Lets SET CONSTRAINTS follow the constraints that a schema change renames or drops.
 
         `new_name` returns None for a dropped one.

@@ -87,7 +87,7 @@ class SchemaDiff:
     new entry has the id 0 unless it keeps the rows of an old one. `seq_states` and `empty_tables` are as in
     `DdlRequest`. `unloaded` has the entries that are dropped too, although the embedded database did not have them.
 
-    `copied` lists the tables whose rows have to move. `relabelled` has those that use an enum with a renamed label, and
+    `copied` lists the tables that have to be copied. `relabelled` has those that use an enum with a renamed label, and
     `constrained` those that use a domain with a new constraint.
     """
 
@@ -241,9 +241,9 @@ class SchemaDiff:
         parts = [obj for objects in (before, after) for id, obj in objects.items() if id in ids]
         ids |= {str(table) for part in parts for table in part.tables}
         ids |= self.relabelled | self._users(_changes_plans)
-        # If the rows of a table move, the columns of its foreign keys may get other positions.
-        moved = {id for id, entry in self.new.items() if not entry.id}
-        ids |= {id for id, obj in after.items() if moved.intersection(map(str, obj.tables))}
+        # If a table is copied, the columns of its foreign keys may get other positions.
+        copied_ids = {id for id, entry in self.new.items() if not entry.id}
+        ids |= {id for id, obj in after.items() if copied_ids.intersection(map(str, obj.tables))}
         return {id: entry for id, entry in self.new.items() if id in ids or (not entry.id and self.owner(id) in ids)}
 
     def dropped(self) -> list[schema.TableDef]:
@@ -287,7 +287,7 @@ class SchemaDiff:
                 raise NeedsForeignKeys(omitted)
 
     def _table(self, id: str) -> MappedTable:
-        """Returns the new entry of a table, and adds the table to `copied` if its rows have to move."""
+        """Returns the new entry of a table, and adds the table to `copied` if it has to be copied."""
         old = self.old.get(id)
         primary = next(
             (self.after[index_id] for index_id in self.of_kind(EntryKind.INDEX, id) if self.after[index_id].is_primary),
@@ -295,14 +295,14 @@ class SchemaDiff:
         )
         key = introspection.storable_key(primary, self.names)
         previous = None if old is None else MappedTable(old, dict(zip(self.columns(id)[0], old.visible, strict=True)))
-        is_moved = previous is not None and self._moves_rows(id, previous, key)
-        mapped = introspection.table(self.after[id], key, None if is_moved else previous, self.names)
+        is_copied = previous is not None and self._needs_copy(id, previous, key)
+        mapped = introspection.table(self.after[id], key, None if is_copied else previous, self.names)
         shard_by = self._declared_shard_key(id, mapped) if previous is None else _inherited_shard_key(mapped, previous)
         table = replace(mapped.table, shard_by=shard_by, key_name=primary.short_name if primary and key else "")
         if old is not None:
-            # A table whose rows move keeps the id 0, and so gets a new one at the commit.
-            table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
-            if not is_moved:
+            # A copied table keeps the id 0, and so gets a new one at the commit.
+            table = replace(table, first_id=old.first_id or (old.id if is_copied else 0))
+            if not is_copied:
                 table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin, ancestry=old.ancestry)
             elif self.truncates:
                 table = replace(table, origin=schema.TableOrigin(old.id))
@@ -366,7 +366,7 @@ class SchemaDiff:
             return schema.ColumnAncestry(identity, None, column.default_sql)
         return schema.ColumnAncestry(identity, (None,))
 
-    def _moves_rows(self, id: str, previous: MappedTable, key: list[int]) -> bool:
+    def _needs_copy(self, id: str, previous: MappedTable, key: list[int]) -> bool:
         """Returns whether the table needs a new entry with new storage, because its stored rows no longer fit, or it is
         emptied.
 

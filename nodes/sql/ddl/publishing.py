@@ -28,7 +28,7 @@ from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.roles import NO_GRANTS
 
-MAX_MOVED_BYTES = 12 << 20  # in one transaction; `s0` gets these entries, and the scripts once more, in one message
+MAX_PUBLISHED_BYTES = 12 << 20  # in one transaction; `s0` gets these entries, and the scripts once more, in one message
 
 
 def plan_adoption(request: DdlRequest, entries: Catalog, hidden: str, name: str) -> DdlPlan:
@@ -57,11 +57,11 @@ def _storage(entry: TableDef) -> object:
     )
 
 
-def plan_move(request: DdlRequest, entries: Catalog, hidden: str, may_stop: bool) -> DdlPlan:
-    """Plans the next batch of MOVE_OBJECTS, which moves all objects from the namespace `hidden` to the request's
+def plan_publication(request: DdlRequest, entries: Catalog, hidden: str, may_stop: bool) -> DdlPlan:
+    """Plans the next batch of PUBLISH_OBJECTS, which publishes all objects of the namespace `hidden` in the request's
     database. A built-in database is restored in this way, because it cannot be replaced.
 
-    If the statement `may_stop`, it moves only one batch. Raises BadRequest if a name is taken.
+    If the statement `may_stop`, it publishes only one batch. Raises BadRequest if a name is taken.
     """
     # The hidden database may have a stand-in for the system table, on which views can depend.
     sources = [
@@ -72,7 +72,7 @@ def plan_move(request: DdlRequest, entries: Catalog, hidden: str, may_stop: bool
     sources.sort(key=lambda entry: entry.id)
     sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in sources)
     batch = sources[: sum(size <= MAX_CHANGE_BYTES // 2 for size in sizes)]
-    put = [_moved(entry, hidden, entries.namespace) for entry in batch]
+    put = [_in_namespace(entry, hidden, entries.namespace) for entry in batch]
     replaced = [old for entry in put if (old := entries.table(entry.name))]
     for old in replaced:
         if old.local_name != PUBLIC_SCHEMA:
@@ -81,12 +81,12 @@ def plan_move(request: DdlRequest, entries: Catalog, hidden: str, may_stop: bool
         name = entries.next_overload_marker
         put.append(replace(entries.database, id=0, name=name, short_name=name, script="", privileges=NO_GRANTS))
     planned = planned_change(request, entries, put, replaced)
-    planned.max_layer_bytes = MAX_MOVED_BYTES
+    planned.max_layer_bytes = MAX_PUBLISHED_BYTES
     lock_namespace(planned, entries.namespace)
     return DdlPlan(planned, [ROLES_ENTRY], needs_staging=len(batch) < len(sources) and not may_stop)
 
 
-def _moved(entry: TableDef, old: str, new: str) -> TableDef:
+def _in_namespace(entry: TableDef, old: str, new: str) -> TableDef:
     """Returns the entry in the namespace `new`."""
     depends_on = tuple([new + name.removeprefix(old) for name in entry.depends_on])
     return replace(entry, name=new + entry.name.removeprefix(old), depends_on=depends_on, complete_at=THIS_VERSION)

@@ -14,10 +14,10 @@ from nodes.sql.ddl.planner import DdlPlan, DdlRequest, planned_change
 from nodes.sql.privileges import ROLES_ENTRY
 from nodes.sql.schema import EntryKind, RolesDef, TableDef
 from txstore.errors import BadRequest
-from txstore.protocol.restoring import ADOPT_ROWS, MOVE_OBJECTS
+from txstore.protocol.restoring import ADOPT_ROWS, PUBLISH_OBJECTS
 from txstore.protocol.roles import SET_PRIVILEGES, SET_ROLES, Privileges, Role
 
-COMMANDS = (SET_ROLES, SET_PRIVILEGES, ADOPT_ROWS, MOVE_OBJECTS)
+COMMANDS = (SET_ROLES, SET_PRIVILEGES, ADOPT_ROWS, PUBLISH_OBJECTS)
 
 
 def is_system_change(request: DdlRequest) -> bool:
@@ -34,8 +34,8 @@ def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
     try:
         if command == ADOPT_ROWS:
             return publishing.plan_adoption(request, entries, *msgspec.json.decode(argument, type=tuple[str, str]))
-        if command == MOVE_OBJECTS:
-            return publishing.plan_move(request, entries, *msgspec.json.decode(argument, type=tuple[str, bool]))
+        if command == PUBLISH_OBJECTS:
+            return publishing.plan_publication(request, entries, *msgspec.json.decode(argument, type=tuple[str, bool]))
         put = _roles(argument, entries) if command == SET_ROLES else _privileges(argument, entries)
     except (msgspec.DecodeError, KeyError) as error:
         raise BadRequest(f"the statement has an invalid argument ({error}); nothing happened") from None

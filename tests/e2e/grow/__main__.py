@@ -29,7 +29,7 @@ from tests.support.cluster import LocalCluster, keep_on_failure
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.protocol.placement import MoveInfo, MoveKind, PlacementView
+from txstore.protocol.placement import GroupMoveInfo, GroupMoveKind, PlacementView
 from txstore.server.operations import placement
 
 if TYPE_CHECKING:
@@ -195,11 +195,13 @@ def _live_shards(view: PlacementView) -> list[str]:
     return [group.group for group in view.groups if group.slots and not group.is_retired]
 
 
-def _running_copy(view: PlacementView) -> tuple[MoveInfo, dict[str, int]] | None:
+def _running_copy(view: PlacementView) -> tuple[GroupMoveInfo, dict[str, int]] | None:
     """Returns a move that copies, and the leader of each group. It waits for all nodes, to kill one at a time."""
     assert not view.is_settled, "the moves have ended before all kills"
     copying = [
-        move for move in placement.running(view) if move.kind == MoveKind.MOVE and move.copied_bytes < move.total_bytes
+        move
+        for move in placement.running(view)
+        if move.kind == GroupMoveKind.MOVE and move.copied_bytes < move.total_bytes
     ]
     if not copying or any(each.down_ms for each in view.nodes):
         return None

@@ -14,11 +14,11 @@ from nodes.core.balancer.planner import CANCELLED, GIVE_UP_MS, HAND_BACK_AFTER_M
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
 from nodes.core.locality import Locality, initial_placement
-from nodes.core.membership import ClusterMembership, Members, MembershipAction, MembershipCommand, Move, Split
+from nodes.core.membership import ClusterMembership, GroupMove, Members, MembershipAction, MembershipCommand, Split
 from nodes.sql.shard_map import ShardMap
 from tests.support.tiers import sampled
 from txstore.errors import BadRequest, NotFound
-from txstore.protocol.placement import CancelMove, ChangeSettings, MoveKind, MoveReplica, SplitShard
+from txstore.protocol.placement import CancelGroupMove, ChangeSettings, GroupMoveKind, MoveReplica, SplitShard
 
 MIB = 1 << 20
 DEAD_MS = 601_000
@@ -61,16 +61,16 @@ class Model:
     def configure(self, **changes: int) -> None:
         self.order(ChangeSettings(changes))
 
-    def plan(self) -> tuple[Move, ...]:
+    def plan(self) -> tuple[GroupMove, ...]:
         self.membership = membership = advance(self.state).membership
         self.nodes = {node: each for node, each in self.nodes.items() if node not in membership.removed}
         self.groups = {name: each for name, each in self.groups.items() if each.shard not in membership.deleted}
         assert len({move.group for move in membership.moves}) == len(membership.moves)
         return membership.moves
 
-    def finish(self, move: Move) -> None:
+    def finish(self, move: GroupMove) -> None:
         group = self.groups[move.group]
-        if move.kind != MoveKind.SPLIT:
+        if move.kind != GroupMoveKind.SPLIT:
             self.change(group.name, members=replace(group.members, voters=move.voters))
             return
         self.change(group.name, members=replace(group.members, split=Split(7, group.voters)))
@@ -78,10 +78,10 @@ class Model:
         for name in [f"s{child}" for child in self.shards.children_of(group.shard)]:
             self.groups[name] = replace(group, name=name, used_bytes=group.used_bytes // 2, load=group.load // 2)
 
-    def settle(self, seed: int = 0) -> list[Move]:
+    def settle(self, seed: int = 0) -> list[GroupMove]:
         """Finishes the moves in a random order, until there are no more. No placement may come back."""
         rng = random.Random(seed)
-        done = list[Move]()
+        done = list[GroupMove]()
         seen = set[Any]()
         while moves := self.plan():
             assert len(moves) <= self.membership.settings.max_moves
@@ -115,7 +115,7 @@ def test_a_new_small_cluster_has_nothing_to_move(nodes: int) -> None:
 def test_joining_nodes_take_their_share_and_give_it_back(nodes: int) -> None:
     model = Model(shards=24, size=1_000)
     model.add(*range(4, nodes + 1))
-    copies = [move for move in model.settle() if move.kind != MoveKind.LEADER]
+    copies = [move for move in model.settle() if move.kind != GroupMoveKind.LEADER]
     assert model.deviation() <= 0.2
     assert all(move.source <= 3 < move.target for move in copies), "nothing is copied twice"
     assert len({model.groups[name].voters[0] for name in ("c1", "c2", "c3")}) == 3
@@ -141,7 +141,7 @@ def test_unequal_shards_end_within_a_fifth_of_the_mean_and_noise_moves_nothing_b
     for _ in range(20):
         for name, size in sizes.items():
             model.change(name, used_bytes=int(size * rng.uniform(0.98, 1.02)))
-        rounds.append([move for move in model.settle(offset) if move.kind != MoveKind.LEADER])
+        rounds.append([move for move in model.settle(offset) if move.kind != GroupMoveKind.LEADER])
         assert model.deviation() <= 0.2
     later = [(move.group, move.source, move.target) for moves in rounds[1:] for move in moves]
     assert len(later) <= nodes
@@ -191,7 +191,7 @@ def test_nothing_moves_between_nearly_equal_nodes_that_are_far_from_the_mean() -
     model.add(3, 4, host="shared")
     for name, node, size in ("s1", 3, 50), ("s2", 4, 50), ("s3", 4, 1), ("s4", 4, 1):
         model.change(name, members=Members((1, 2, node)), used_bytes=size * MIB)
-    assert not [move for move in model.settle() if move.kind != MoveKind.LEADER and model.groups[move.group].shard]
+    assert not [move for move in model.settle() if move.kind != GroupMoveKind.LEADER and model.groups[move.group].shard]
 
 
 def test_replicas_share_a_host_only_if_the_whole_cluster_does() -> None:
@@ -234,7 +234,7 @@ def test_copies_and_splits_need_room_beside_those_that_are_running() -> None:
     assert len(model.plan()) == 2
     model = Model(size=2_000 * MIB)
     model.add(2, spare=3_000 * MIB)
-    assert [move.kind for move in model.plan()] == [MoveKind.SPLIT]
+    assert [move.kind for move in model.plan()] == [GroupMoveKind.SPLIT]
     assert model.obstacles()["s2"].endswith("n2 has no room for another 2,000.0 MiB")
 
 
@@ -255,7 +255,7 @@ def test_a_move_is_cancelled_if_its_target_fails(fault: dict[str, Any], reason: 
 
 def test_a_large_shard_splits_until_it_fits_unless_its_rows_stay_together() -> None:
     model = Model(shards=1, size=3_000 * MIB)
-    assert [move.kind for move in model.settle()].count(MoveKind.SPLIT) == 3
+    assert [move.kind for move in model.settle()].count(GroupMoveKind.SPLIT) == 3
     model.change("s4", used_bytes=30_000 * MIB)
     assert not model.plan()
     assert model.obstacles()["s4"].endswith("too few shard keys")
@@ -269,7 +269,7 @@ def test_a_hot_shard_splits_only_if_that_lasts_and_only_while_it_helps() -> None
     assert not model.plan()
     assert "for one key" in model.obstacles()["s1"]
     model.change("s1", is_divisible=True)
-    assert 2 <= [move.kind for move in model.settle()].count(MoveKind.SPLIT) <= 5
+    assert 2 <= [move.kind for move in model.settle()].count(GroupMoveKind.SPLIT) <= 5
     assert max(sum(each.load for each in model.live() if each.voters[0] == node) for node in model.nodes) <= 20_000
 
 
@@ -393,12 +393,12 @@ def test_shards_leave_a_disk_that_is_filling_and_do_not_come_back() -> None:
     model = DiskModel(dict.fromkeys(range(1, 5), 10_000 * MIB), shards=12)
     model.settle()
     model.room[2] = 950 * MIB
-    moves = [move for move in model.settle() if move.kind == MoveKind.MOVE]
+    moves = [move for move in model.settle() if move.kind == GroupMoveKind.MOVE]
     assert [(move.source, move.reason) for move in moves] == [(2, "the disk of n2 is filling")] * 2
     model.room[2] += 150 * MIB
     assert not model.plan()
     model.room[2] = 10_000 * MIB
-    assert [move.target for move in model.settle() if move.kind == MoveKind.MOVE] == [2, 2]
+    assert [move.target for move in model.settle() if move.kind == GroupMoveKind.MOVE] == [2, 2]
 
 
 def test_shards_are_evened_out_only_after_the_full_disks_are_relieved() -> None:
@@ -432,12 +432,12 @@ def test_disks_of_any_sizes_come_to_rest_and_noise_moves_no_shard_back(seed: int
     for name in model.shards.names:
         model.change(name, used_bytes=rng.choice((1, 50, 300)) * MIB)
     model.settle(offset)
-    moves = list[Move]()
+    moves = list[GroupMove]()
     for _ in range(10):
         model.room = {node: size + rng.randint(-50, 50) * MIB for node, size in room.items()}
         moves += model.settle(offset)
     relieved = {(move.group, move.source): move.id for move in moves if "filling" in move.reason}
-    copies = [move for move in moves if move.kind == MoveKind.MOVE]
+    copies = [move for move in moves if move.kind == GroupMoveKind.MOVE]
     assert not [move for move in copies if move.id > relieved.get((move.group, move.target), move.id)]
 
 
@@ -448,7 +448,7 @@ def test_disks_of_any_sizes_come_to_rest_and_noise_moves_no_shard_back(seed: int
         ({"down_ms": 1}, MembershipCommand(MembershipAction.REPLACE, 3, 4), "n4 would get it, but is down"),
         ({"spare": 0}, MembershipCommand(MembershipAction.REMOVE, 3), "no room for it on n4"),
         ({"spare": 500 * MIB}, MembershipCommand(MembershipAction.REPLACE, 3, 4), "no room for it on n4"),
-        ({}, CancelMove("s1"), "s1 is not being moved or split"),
+        ({}, CancelGroupMove("s1"), "s1 is not being moved or split"),
         ({}, MembershipCommand(MembershipAction.KEEP, 9), "there is no node n9"),
     ],
 )
@@ -469,11 +469,11 @@ def test_a_node_cannot_be_removed_from_a_group_that_has_lost_its_majority() -> N
 def test_the_balancer_does_not_repeat_a_cancelled_split_at_once() -> None:
     model = Model(shards=1, size=2_000 * MIB)
     model.plan()
-    model.order(CancelMove("s1"))
+    model.order(CancelGroupMove("s1"))
     assert model.plan(), "the shard has not confirmed the cancel yet"
     model.change("s1", members=replace(model.groups["s1"].members, membership_slot=1))
     assert not model.plan()
     assert [move.cancel_reason for move in model.membership.ended_moves] == [CANCELLED]
-    model.order(CancelMove("s1"))  # a repeat is no error
+    model.order(CancelGroupMove("s1"))  # a repeat is no error
     model.clock_ms += LEFT_ALONE_MS
-    assert [move.kind for move in model.plan()] == [MoveKind.SPLIT]
+    assert [move.kind for move in model.plan()] == [GroupMoveKind.SPLIT]

@@ -26,7 +26,7 @@ from txstore.protocol import audit
 from txstore.protocol.applications import CREDENTIALS_TABLE, READ_CREDENTIALS, SAVE_CREDENTIAL
 from txstore.protocol.namespaces import BUILT_IN, DEFAULT_DATABASE
 from txstore.protocol.requests import Origin, SchemaObject, Statement
-from txstore.protocol.restoring import MOVE_OBJECTS
+from txstore.protocol.restoring import PUBLISH_OBJECTS
 from txstore.protocol.revoked_access import USERS, LaterAccess, StateRow, without_revoked
 from txstore.protocol.roles import STATE_TABLE, system_statement
 from txstore.server.backups import dump, schema
@@ -44,7 +44,7 @@ from txstore.server.backups.snapshot import Snapshot
 from txstore.server.backups.tables import TableRestore
 
 DUPLICATE_TABLE = "42P07"
-# A view may use the list of tables, which only the default database has. MOVE_OBJECTS leaves this stand-in behind.
+# A view may use the list of tables, which only the default database has. PUBLISH_OBJECTS leaves this stand-in behind.
 _TABLE_LIST = "txstore_tables"
 _STAND_IN = f"CREATE TABLE {_TABLE_LIST} (name text, id bigint, version bigint, definition text)"
 
@@ -177,20 +177,20 @@ def _restore_store(
 class _Publication:
     """Collects and commits the statements that publish a whole store.
 
-    A built-in database exists already. So it is altered, and the objects of its hidden database are moved into it.
+    A built-in database exists already. So it is altered, and the objects of its hidden database are published in it.
     """
 
     def __init__(self, store: Destination) -> None:
         self._store = store
         self._locales: schema.Requests = []  # these must precede the objects
-        self._moves: list[tuple[Destination, Destination]] = []  # each from a hidden database to a built-in one
+        self._publications: list[tuple[Destination, Destination]] = []  # each from a hidden database to a built-in one
         self._requests: schema.Requests = []
         self._entries: list[SchemaObject] = []  # of the built-in databases, with their privileges
 
     def add(self, saved: Database, hidden: Destination, granted_entry: SchemaObject | None) -> None:
         if saved.name in BUILT_IN:
             self._locales += saved.requests[:1]
-            self._moves.append((hidden, self._store._replace(name=saved.name, namespace=BUILT_IN[saved.name])))
+            self._publications.append((hidden, self._store._replace(name=saved.name, namespace=BUILT_IN[saved.name])))
             self._requests += saved.requests[1:]
             self._entries += filter(None, [granted_entry])
         else:
@@ -206,14 +206,16 @@ class _Publication:
             assert store.txn is not None
             write_system_rows(store.txn)
             store.run(self._locales)
-            for hidden, built_in in self._moves:
+            for hidden, built_in in self._publications:
                 if hidden.objects():
-                    built_in._replace(txn=store.txn).run([[system_statement(MOVE_OBJECTS, (hidden.namespace, False))]])
-                # A database that the nodes have dropped has no objects either. What is moved is locked by now.
+                    built_in._replace(txn=store.txn).run(
+                        [[system_statement(PUBLISH_OBJECTS, (hidden.namespace, False))]]
+                    )
+                # A database that the nodes have dropped has no objects either. What is published is locked by now.
                 hidden.require_existence()
             store.run(self._requests)
             store.set_privileges(self._entries)
-            if may_conflict:  # the moves have locked all names
+            if may_conflict:  # the publications have locked all names
                 refuse_conflicts()
 
         try:
@@ -225,9 +227,9 @@ class _Publication:
         refuse_conflicts()
         try:
             self._store.run(self._locales)
-            for hidden, built_in in self._moves:
+            for hidden, built_in in self._publications:
                 while hidden.objects().keys() - {_TABLE_LIST}:
-                    built_in.run([[system_statement(MOVE_OBJECTS, (hidden.namespace, True))]])
+                    built_in.run([[system_statement(PUBLISH_OBJECTS, (hidden.namespace, True))]])
             self._store.publish(partial(publish, may_conflict=False))
         except (BackupError, StoreError) as error:
             raise IncompleteRestore(f"{error}. The restore is incomplete: begin again with an empty cluster") from error

@@ -5,7 +5,7 @@ of these steps is a *move*.
 """
 
 from txstore.protocol.ids import node_name
-from txstore.protocol.placement import MoveInfo, MoveKind, MoveState, NodeState, PlacementView
+from txstore.protocol.placement import GroupMoveInfo, GroupMoveKind, GroupMoveState, NodeState, PlacementView
 
 SETTINGS = {
     "replicas": "The replicas of each group.",
@@ -19,29 +19,29 @@ SETTINGS = {
 """Explains the numbers in BalancerSettings."""
 
 _TITLES = {
-    MoveKind.MOVE: "move {group} from {source} to {target}",
-    MoveKind.ADD_REPLICA: "add a replica of {group} on {target}",
-    MoveKind.REMOVE_REPLICA: "remove the replica of {group} from {source}",
-    MoveKind.LEADER: "make {target} the leader of {group}",
-    MoveKind.SPLIT: "split {group}",
+    GroupMoveKind.MOVE: "move {group} from {source} to {target}",
+    GroupMoveKind.ADD_REPLICA: "add a replica of {group} on {target}",
+    GroupMoveKind.REMOVE_REPLICA: "remove the replica of {group} from {source}",
+    GroupMoveKind.LEADER: "make {target} the leader of {group}",
+    GroupMoveKind.SPLIT: "split {group}",
 }
 
 
-def title(move: MoveInfo) -> str:
+def title(move: GroupMoveInfo) -> str:
     """Says what a move does, such as "move s1 from n2 to n4"."""
     return _TITLES[move.kind].format(group=move.group, source=node_name(move.source), target=node_name(move.target))
 
 
-def progress(move: MoveInfo) -> str:
+def progress(move: GroupMoveInfo) -> str:
     """Says what a running move is doing, or how a move has ended."""
-    if move.state != MoveState.RUNNING:
+    if move.state != GroupMoveState.RUNNING:
         return f"{move.state}: {move.phase}" if move.phase else move.state
     share = f" ({move.copied_bytes / move.total_bytes:.0%})" if move.total_bytes else ""
-    return f"{move.phase or MoveState.RUNNING}{share}"
+    return f"{move.phase or GroupMoveState.RUNNING}{share}"
 
 
-def running(view: PlacementView) -> list[MoveInfo]:
-    return [move for move in view.moves if move.state == MoveState.RUNNING]
+def running(view: PlacementView) -> list[GroupMoveInfo]:
+    return [move for move in view.moves if move.state == GroupMoveState.RUNNING]
 
 
 def summary(view: PlacementView) -> str:

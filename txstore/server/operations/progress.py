@@ -8,7 +8,7 @@ from django.core.management.base import CommandError
 from rich.console import Console
 
 from txstore.errors import StoreError
-from txstore.protocol.placement import GroupPlacement, MoveState, PlacementView
+from txstore.protocol.placement import GroupMoveState, GroupPlacement, PlacementView
 from txstore.server import store
 from txstore.server.config.data_dir import MANAGE
 from txstore.server.operations import placement
@@ -55,7 +55,7 @@ def wait_for_group(
         # The view lists running moves first, and then the newest, so this is the group's latest move.
         move = next((move for move in view.moves if move.group == name), None)
         message = f"{placement.title(move)}: {placement.progress(move)}" if move else f"waiting for {name}"
-        if move and move.state == MoveState.CANCELLED:
+        if move and move.state == GroupMoveState.CANCELLED:
             raise CommandError(message)
         return message
 

@@ -20,7 +20,7 @@ from monitoring.pages.charts import format_bytes
 from monitoring.pages.dashboard import STATUS_TIMEOUT_S, format_time
 from monitoring.pages.views import render_page, staff_fragment, staff_page
 from txstore.errors import BadRequest, StoreError
-from txstore.protocol.placement import GroupPlacement, MoveInfo, MoveState, PlacementView
+from txstore.protocol.placement import GroupMoveInfo, GroupMoveState, GroupPlacement, PlacementView
 from txstore.server import store
 from txstore.server.models import OPERATE, Via
 from txstore.server.operations import audit, placement
@@ -71,7 +71,7 @@ def _context(request: HttpRequest) -> dict[str, Any]:
         "total_bytes": sum(shard.used_bytes for shard in shards),
         "total_load": sum(shard.load for shard in shards),
         "running": [_move(move) for move in placement.running(view)],
-        "ended": [_move(move) for move in view.moves if move.state != MoveState.RUNNING][:ENDED_MOVES_SHOWN],
+        "ended": [_move(move) for move in view.moves if move.state != GroupMoveState.RUNNING][:ENDED_MOVES_SHOWN],
         "settings": [(name, getattr(view.settings, name), text) for name, text in placement.SETTINGS.items()],
     }
 
@@ -117,7 +117,7 @@ def _replica(group: GroupPlacement, node: int) -> dict[str, Any]:
     return {"group": group.group, "classes": " ".join(f"tx-{kind}" for kind in kinds), "title": title}
 
 
-def _move(move: MoveInfo) -> dict[str, Any]:
+def _move(move: GroupMoveInfo) -> dict[str, Any]:
     texts = {"title": placement.title(move), "progress": placement.progress(move)}
     return {"move": move, "at": format_time(move.ended_ms or move.begun_ms), **texts}
 

@@ -123,7 +123,7 @@ class SchemaTxn:
         self._used += change.version - self.last_version
         self.last_version = change.version
         await self._run_on_user_shards(planned.fragment, deadline)
-        self.access.move_modes(partial(_name_after, self.catalog, catalog))
+        self.access.rename_modes(partial(_name_after, self.catalog, catalog))
         self.access.catalog = catalog
         for entry in change.put:
             if entry.kind == EntryKind.SEQUENCE and not change.is_of_privileges:

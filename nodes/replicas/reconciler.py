@@ -1,8 +1,8 @@
-"""Carries out the balancer's moves in the groups that this node leads (docs/architecture/cluster.md#balancer).
+"""Carries out the balancer's group moves in the groups that this node leads (docs/architecture/cluster.md#balancer).
 
-A *move* asks for a group's split, or names the voters that it should have. The running moves are part of the cluster's
-*membership*, which `s0` logs. A leader compares its group's members with that goal, and takes the one step that follows
-(`next_step` in nodes/core/membership.py). It keeps no plan, so its successor continues in the same way.
+A *group move* asks for a group's split, or names the voters that it should have. The running moves are part of the
+cluster's *membership*, which `s0` logs. A leader compares its group's members with that goal, and takes the one step
+that follows (`next_step` in nodes/core/membership.py). It keeps no plan, so its successor continues in the same way.
 
 *Invariants*: the voters change only if a majority of the new ones has a store and has caught up. A shard's members do
 not change while it splits. An older membership never undoes the work of a newer one, because each change records the
@@ -14,19 +14,19 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.membership import Members, Move, next_step
+from nodes.core.membership import GroupMove, Members, next_step
 from nodes.messages import SplitRequest
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import Placement
 from txstore.protocol import ids
-from txstore.protocol.placement import MoveKind
+from txstore.protocol.placement import GroupMoveKind
 
 STEP_TICKS = 4
 SWEEP_TICKS = 40  # groups without a move are visited this often, only to drop the learners of cancelled moves
 HAND_OVER_TICKS = 40  # the pause between two tries to hand a group over
 
 
-class Mover:
+class Reconciler:
     """Takes each group that this node leads one step closer to the voters or the split that its move asks for."""
 
     def __init__(self, driver: LocalNode, placement: Placement) -> None:
@@ -48,7 +48,7 @@ class Mover:
             if group is not None and group.served_epoch:
                 self._step(group, moves.get(code))
 
-    def _step(self, group: Replica, move: Move | None) -> None:
+    def _step(self, group: Replica, move: GroupMove | None) -> None:
         """Requests a split, proposes the next members, or hands the leadership over, whichever the group needs next."""
         members = group.configuration.members
         membership_slot = self._placement.membership_slot
@@ -59,15 +59,15 @@ class Mover:
         if move is not None and move.is_being_cancelled(members):
             self._confirm_cancel(group, move)
             return
-        if move is not None and move.kind != MoveKind.SPLIT:
+        if move is not None and move.kind != GroupMoveKind.SPLIT:
             group.wake()
-            group.rebalancer.on_move()
-        if move is not None and move.kind == MoveKind.SPLIT and not members.learners:
+            group.rebalancer.on_group_move()
+        if move is not None and move.kind == GroupMoveKind.SPLIT and not members.learners:
             group.send(group.node, group.group, SplitRequest())
             return
         if not self._placement.is_stable(group) or group.splitter.phase:
             return
-        goal = members.voters if move is None or move.kind == MoveKind.SPLIT else move.voters
+        goal = members.voters if move is None or move.kind == GroupMoveKind.SPLIT else move.voters
         ready = [group.node, *[node for node in members.others(group.node) if group.log.is_caught_up(node)]]
         step = next_step(members, goal, ready, keeps_learners=group.group == SYSTEM_SHARD)
         if step is not None and group.node in step.voters and not self._must_hand_over_first(members, step, goal):
@@ -84,7 +84,7 @@ class Mover:
             # The voters are right, and only the leadership has yet to move to the first of them.
             self._hand_over(group, move, [goal[0]])
 
-    def _confirm_cancel(self, group: Replica, move: Move) -> None:
+    def _confirm_cancel(self, group: Replica, move: GroupMove) -> None:
         """Logs the same members again, with the slot of a membership that has the cancel.
 
         The group's log thus decides whether the cancel or the move's irrevocable step comes first. After this entry, a
@@ -106,7 +106,7 @@ class Mover:
         is_promotion = not on_this_host.issubset(members.voters)
         return is_promotion and self._driver.node not in goal and not on_this_host.issuperset(goal)
 
-    def _hand_over(self, group: Replica, move: Move, successors: list[int]) -> None:
+    def _hand_over(self, group: Replica, move: GroupMove, successors: list[int]) -> None:
         """Hands the leadership to one of the `successors`. It tries them in turn, because one may fail to take over."""
         attempts, tick = self._handovers[move.id]
         if successors and self._driver.now - tick >= HAND_OVER_TICKS:
