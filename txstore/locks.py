@@ -40,9 +40,9 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
     - `options`: the other arguments of `Cluster.lock`, which are `shared`, `blocking`, `timeout` (in seconds), `holder`
       and `on_lost`. By default, a call waits for the lock without a limit.
 
-    Put the decorator below `@shared_task`, and above `@transactional`. The lock then fences the transaction: its commit
-    raises `LockLost` if the lease has ended. A loss that no commit has met is only logged. The lock does not fence the
-    ORM.
+    Put the decorator below `@shared_task`, and above `@transactional`. The transaction then has a lock fence: its
+    commit raises `LockLost` if the lease has ended. A loss that no commit has met is only logged. The lock fence does
+    not cover the ORM.
 
     If the lock is not free in time, a view answers 409, and any other function raises `LockNotAvailable`. A call within
     a transaction raises `RuntimeError`, because that transaction would commit after the release. Decorating a coroutine
@@ -78,15 +78,15 @@ def locked(name: str, ttl: float = 30.0, **options: Any) -> Callable[[Callable[P
 
 @contextmanager
 def _holding(lock: Lock) -> Iterator[None]:
-    """Lets an acquired lock fence the transactions that begin in the block, and then releases it.
+    """Makes an acquired lock the lock fence of the transactions that begin in the block, and then releases it.
 
     A lost lock is only logged, because it must not turn a function whose transaction has committed into a failure.
     """
-    token = transactions.fences.set((*transactions.fences.get(), lock))
+    token = transactions.lock_fences.set((*transactions.lock_fences.get(), lock))
     try:
         yield
     finally:
-        transactions.fences.reset(token)
+        transactions.lock_fences.reset(token)
         try:
             lock.release()
         except LockLost as error:

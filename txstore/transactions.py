@@ -118,7 +118,7 @@ class TxnScope:
         A new one can commit only while the locks of the enclosing `locked` functions (locks.py) are still held.
         """
         if self._txn is None:
-            txn = get_cluster().transaction(fence=fences.get())
+            txn = get_cluster().transaction(fence=lock_fences.get())
             txn.begin()
             self._txn = txn
         return self._txn
@@ -133,9 +133,9 @@ class TxnScope:
 
 
 _scope: ContextVar[TxnScope | None] = ContextVar("txstore.transactions", default=None)
-# A lock *fences* a transaction if the commit fails with `LockLost` once the lock's lease has ended.
-fences: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.fences", default=())
-"""Holds the locks of the enclosing `locked` functions, which fence every transaction that begins within them."""
+# A *lock fence* makes a transaction's commit fail with `LockLost` once the lock's lease has ended.
+lock_fences: ContextVar[tuple[Lock, ...]] = ContextVar("txstore.lock_fences", default=())
+"""Holds the locks of the enclosing `locked` functions, for the lock fence of each transaction within them."""
 
 
 def current_transaction() -> Transaction:
@@ -239,7 +239,7 @@ def _run[T](function: Callable[[], T], timeout: float | None) -> T:
         with activate(scope):
             return function()
 
-    result = get_cluster().run(attempt, timeout=timeout, fence=fences.get())
+    result = get_cluster().run(attempt, timeout=timeout, fence=lock_fences.get())
     assert scope is not None, "what was committed has run"
     run_commit_hooks(scope)
     return result
@@ -248,7 +248,7 @@ def _run[T](function: Callable[[], T], timeout: float | None) -> T:
 @contextmanager
 def _new_transaction(timeout: float | None) -> Iterator[Transaction]:
     """Runs a block in a new transaction."""
-    with get_cluster().transaction(timeout, fence=fences.get()) as txn:
+    with get_cluster().transaction(timeout, fence=lock_fences.get()) as txn:
         scope = TxnScope(txn)
         with activate(scope):
             yield txn

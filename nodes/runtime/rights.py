@@ -39,7 +39,7 @@ from txstore.protocol.credentials import Certificate
 from txstore.protocol.messages import ExecuteRequest, TxnOp, TxnRequest
 from txstore.protocol.requests import Statement
 
-MAX_FENCES = 1_000
+MAX_LOCK_FENCES = 1_000
 
 # This maps each allowed message to the right that it needs, or to "" for none. The gateway limits those without a right
 # to the user's own transactions.
@@ -102,9 +102,9 @@ def restrict(message: Any, application: Certificate) -> None:
         if len(message.request.statements) > 1 or message.request.conditions:
             _refuse(message.request.statements, _SCANS)
         message.request.statements = [_restricted(statement, application) for statement in message.request.statements]
-        message.request.conditions = _fences(message.request.conditions, application)
+        message.request.conditions = _lock_fences(message.request.conditions, application)
     elif isinstance(message, TxnRequest) and message.op == TxnOp.COMMIT:
-        message.statements = _fences(message.statements, application)
+        message.statements = _lock_fences(message.statements, application)
     elif isinstance(message, TxnRequest):
         _refuse(message.statements, _SCANS_AND_LOCKS)
         message.statements = [_restricted(statement, application) for statement in message.statements]
@@ -146,17 +146,17 @@ def _refuse(statements: list[Statement], texts: set[str]) -> None:
         raise Forbidden("an application may not run this library statement in a larger transaction; nothing happened")
 
 
-def _fences(conditions: list[Statement], application: Certificate) -> list[Statement]:
+def _lock_fences(conditions: list[Statement], application: Certificate) -> list[Statement]:
     """Returns the restricted conditions of a commit. Raises Forbidden unless all of them are checks of named locks.
 
     They are limited here, because the gateway applies none of its limits on statements to conditions.
     """
-    if len(conditions) > MAX_FENCES or not all(map(_is_fence, conditions)):
-        raise Forbidden(f"an application's conditions may only be up to {MAX_FENCES} fences; nothing happened")
+    if len(conditions) > MAX_LOCK_FENCES or not all(map(_is_lock_fence, conditions)):
+        raise Forbidden(f"an application's conditions may only be up to {MAX_LOCK_FENCES} fences; nothing happened")
     return [_restricted(condition, application) for condition in conditions]
 
 
-def _is_fence(statement: Statement) -> bool:
+def _is_lock_fence(statement: Statement) -> bool:
     """Returns whether the statement checks that a lease is held. Its parameters are the lock's name, the claim and the
     lease.
     """
@@ -198,7 +198,7 @@ def _library_statement(statement: Statement, application: Certificate) -> Statem
         _require(application, *_STATEMENTS[sql])
     elif sql in _LOCK_STATEMENTS and len(params) == _LOCK_STATEMENTS[sql][0]:
         right = _lock_right(params[0], application)
-        # The advisory locks of `txstore.backend` fence a decision.
+        # The advisory locks of `txstore.backend` are the lock fence of a decision.
         _require(application, right, ATOMIC if (sql, right) == (library_sql.LOCK_FENCE, LOCKS) else right)
         checked.appends_timestamp = sql != library_sql.LOCK_RELEASE
         # The application cannot name another owner, such as user 0, which may act on any lease.

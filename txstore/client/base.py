@@ -33,7 +33,7 @@ from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, OutcomeUnknown, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
-from txstore.protocol.lock_table import Fence, conditions_of
+from txstore.protocol.lock_table import LockFence, conditions_of
 from txstore.protocol.placement import (
     BalancerOrder,
     CancelGroupMove,
@@ -158,7 +158,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Closes the idle connections. Running calls still finish, and later calls raise `Unavailable`."""
         self._pool.close()
 
-    async def submit(self, request: requests.Request, in_order: bool = False, fence: Fence = "") -> requests.Reply:
+    async def submit(self, request: requests.Request, in_order: bool = False, fence: LockFence = "") -> requests.Reply:
         """Runs a `Request` as one transaction, and returns its `Reply`. `execute`, `execute_many` and `query` build on
         this.
 
@@ -181,7 +181,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         expect_rows: int = -1,
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
-        fence: Fence = "",
+        fence: LockFence = "",
     ) -> requests.Result:
         """Runs one statement as a transaction, and returns its `Result`: `columns`, `rows`, `row_count` and `notices`.
 
@@ -215,7 +215,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         as_of: AsOf = "",
         max_staleness: Duration = 0,
         session_token: int | str = 0,
-        fence: Fence = "",
+        fence: LockFence = "",
     ) -> requests.Reply:
         """Runs several statements as one transaction, in one round trip, and returns the `Reply`.
 
@@ -264,7 +264,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         reply = await self.submit(request)
         return Rows(_only_result(reply), reply.session_token)
 
-    def transaction(self, timeout: float | None = None, priority: str = "", fence: Fence = "") -> AsyncTransaction:
+    def transaction(self, timeout: float | None = None, priority: str = "", fence: LockFence = "") -> AsyncTransaction:
         """Returns an interactive transaction, which has not begun yet.
 
         `async with` begins it, and commits it at the end of the block, or rolls it back if the block raises. A
@@ -278,7 +278,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         seconds = self._seconds(timeout)
         return AsyncTransaction(self._channel, lambda: seconds, priority, fence=fence)
 
-    def attach(self, id: str, timeout: float | None = None, fence: Fence = "") -> AsyncTransaction:
+    def attach(self, id: str, timeout: float | None = None, fence: LockFence = "") -> AsyncTransaction:
         """Returns the open transaction with this `id`, which another client may have begun.
 
         See `transaction` for `timeout` and `fence`. This call contacts no node, and raises `NotFound` only for a
@@ -294,7 +294,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         function: Callable[..., Awaitable[T]],
         *args: Any,
         timeout: float | None = None,
-        fence: Fence = "",
+        fence: LockFence = "",
         **kwargs: Any,
     ) -> T:
         """Awaits `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns the function's

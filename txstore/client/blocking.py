@@ -23,7 +23,7 @@ from txstore.client.threads import BlockingEnvironment, run
 from txstore.client.transaction import AsyncTransaction
 from txstore.protocol.feed import PAGE_CHANGES, Changes
 from txstore.protocol.leases import AsyncLock
-from txstore.protocol.lock_table import Claim, Fence
+from txstore.protocol.lock_table import Claim, LockFence
 from txstore.protocol.requests import PAGE_ROWS, OpenTxnInfo, Reply, Value
 
 T = TypeVar("T")
@@ -295,7 +295,7 @@ class Cluster:
         """
         return Cluster(self._base.in_database(name))
 
-    def transaction(self, timeout: float | None = None, priority: str = "", fence: Fence = "") -> Transaction:
+    def transaction(self, timeout: float | None = None, priority: str = "", fence: LockFence = "") -> Transaction:
         """Returns an interactive transaction, which has not begun yet.
 
         `with` begins it, and commits it at the end of the block, or rolls it back if the block raises. A transaction
@@ -308,7 +308,7 @@ class Cluster:
         """
         return Transaction(self._base.transaction(timeout, priority, fence))
 
-    def attach(self, id: str, timeout: float | None = None, fence: Fence = "") -> Transaction:
+    def attach(self, id: str, timeout: float | None = None, fence: LockFence = "") -> Transaction:
         """Returns the open transaction with this `id`, which another client may have begun.
 
         See `transaction` for `timeout` and `fence`. This call contacts no node, and raises `NotFound` only for a
@@ -318,7 +318,7 @@ class Cluster:
         return Transaction(self._base.attach(id, timeout, fence))
 
     def run(
-        self, function: Callable[..., T], *args: Any, timeout: float | None = None, fence: Fence = "", **kwargs: Any
+        self, function: Callable[..., T], *args: Any, timeout: float | None = None, fence: LockFence = "", **kwargs: Any
     ) -> T:
         """Calls `function(txn, *args, **kwargs)` in an interactive transaction, commits, and returns the function's
         result.

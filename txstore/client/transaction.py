@@ -30,7 +30,7 @@ from txstore.client.statements import Params, Rows, StatementTuples, build_state
 from txstore.client.submission import MIN_ATTEMPT_S, fence_reserve, may_retry
 from txstore.errors import BadRequest, Conflict, LockLost, StoreError, TransactionAborted, TxnOutcome, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.lock_table import Fence, conditions_of
+from txstore.protocol.lock_table import LockFence, conditions_of
 from txstore.protocol.messages import (
     BeginRequest,
     BeginResponse,
@@ -205,7 +205,7 @@ class AsyncTransaction:
     """
 
     def __init__(
-        self, channel: UserChannel, left: Callable[[], float], priority: str = "", id: str = "", fence: Fence = ""
+        self, channel: UserChannel, left: Callable[[], float], priority: str = "", id: str = "", fence: LockFence = ""
     ) -> None:
         self.id = id
         self.info: OpenTxnInfo | None = None
@@ -405,7 +405,7 @@ def is_rolled_back(error: StoreError) -> bool:
 
 
 async def run_with_retries[T](
-    channel: UserChannel, seconds: float, work: Callable[[AsyncTransaction], Awaitable[T]], fence: Fence = ""
+    channel: UserChannel, seconds: float, work: Callable[[AsyncTransaction], Awaitable[T]], fence: LockFence = ""
 ) -> T:
     """Runs `work` in a transaction, commits, and returns its result. Retries with the same priority while the last
     attempt certainly did not happen and a retry can help."""

@@ -109,7 +109,7 @@ class MapTask(NamedTuple):
         self._update(library_sql.MAP_FAIL, message[:2_000].replace("\0", "?").encode(errors="replace").decode())
 
     def _update(self, sql: str, *values: Value) -> list[list[Value]]:
-        """Runs a statement that must change this task's row, with the lock as its fence, and returns its rows."""
+        """Runs a statement that must change this task's row, under a lock fence, and returns its rows."""
         # The 1 is `expect_rows`. The random idempotency key lets the client repeat the statement after a lost answer.
         return self.cluster.execute(sql, [self.job, self.shard, *values], 1, TIMEOUT_S, uuid4(), self.lock).rows
 

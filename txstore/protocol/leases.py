@@ -1,8 +1,8 @@
 """Builds named locks, leases and elections from the transactions of lock_table.py.
 
 A *claim* asks for a lock. Once granted, it is a *lease*, which ends after its `ttl` in seconds unless it is renewed. A
-*fence* makes a transaction commit only while a lease holds. The Python client and the nodes' SQL sessions both use this
-module.
+*lock fence* makes a transaction commit only while a lease holds. The Python client and the nodes' SQL sessions both use
+this module.
 
 `LeaseClient` keeps no state, so any process may continue with the id of a lease. `AsyncLock` renews its lease in the
 background. A claim that cannot be granted at once queues, and polls with snapshot reads, which take no locks. It polls
@@ -10,7 +10,7 @@ often only while few are ahead of it and the queue has just moved.
 
 *Invariant*: `is_held` turns false before the store ends the lease. It measures the ttl from the moment before the
 request was sent, and the store only from when the request ran. That fails if the store's time jumps ahead or this
-machine is suspended, and then only a fence protects data.
+machine is suspended, and then only a lock fence protects data.
 See docs/architecture/features.md#named-locks.
 """
 
@@ -51,7 +51,7 @@ holders."""
 
 
 class Lease(NamedTuple):
-    """A granted claim to a lock, with the `id` by which it is renewed, released, or used as a fence.
+    """A granted claim to a lock, with the `id` by which it is renewed, released, or used as a lock fence.
 
     `token` is the timestamp of the grant, so a later holder has a greater one. The request for it was sent at
     `sent_at`, in seconds of this process's monotonic clock.
@@ -322,7 +322,7 @@ class AsyncLock:
 
     @property
     def lease(self) -> str:
-        """Returns the id of the last lease, which another process can use as a fence."""
+        """Returns the id of the last lease, which another process can use as a lock fence."""
         return self._granted().lease.id
 
     @property

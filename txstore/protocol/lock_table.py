@@ -4,10 +4,10 @@ Most functions return the statements of one transaction, which leases.py sends. 
 
 A row is one *claim* to a lock, which either waits or has been granted as a *lease*. It counts until it `expires`. That
 is a timestamp of the cluster's oracle, so no client's clock matters: the gateway adds the present timestamp as the last
-parameter. The `ticket` orders the queue, and is the timestamp at which the waiter first looked at it. A *fence* is a
-condition with which another transaction commits only while a lease holds.
+parameter. The `ticket` orders the queue, and is the timestamp at which the waiter first looked at it. A *lock fence* is
+a condition with which another transaction commits only while a lease holds.
 
-*Invariant*: a grant deletes the expired claims, and a fence reads its own claim, under the usual row locks. So a fenced
+*Invariant*: a grant deletes the expired claims, and a lock fence reads its own claim, under the usual row locks. So its
 transaction is serialized before every later grant that conflicts with its lease, whatever clocks and pauses do.
 """
 
@@ -30,14 +30,14 @@ MAX_NAME_BYTES = 300  # of a name, and of a holder
 
 
 class LeaseHolder(Protocol):
-    """Anything that holds a lease and so can serve as a fence, such as a lock."""
+    """Anything that holds a lease and so can serve as a lock fence, such as a lock."""
 
     @property
     def lease(self) -> str:
         """Returns the id of its lease."""
 
 
-Fence = LeaseHolder | str | tuple[LeaseHolder | str, ...]
+LockFence = LeaseHolder | str | tuple[LeaseHolder | str, ...]
 """A lock or the id of a lease, or a tuple of these. "" and () mean none."""
 
 
@@ -155,8 +155,8 @@ def claim_of(lease: str) -> str:
     return lease[:16]
 
 
-def conditions_of(fence: Fence) -> list[Statement]:
-    """Returns the conditions of a request or a commit that check the fence."""
+def conditions_of(fence: LockFence) -> list[Statement]:
+    """Returns the conditions of a request or a commit that check the lock fence."""
     if isinstance(fence, tuple):
         leases = fence
     else:

@@ -31,8 +31,8 @@ from txstore.server.moving.access import find_database, mover_statement
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.record import Action, Identity, Phase, Progress
 from txstore.server.moving.reporter import INTERVAL_S
-from txstore.server.moving.source.fence import prepare_fence
 from txstore.server.moving.source.obstacles import MAX_SEQUENCES
+from txstore.server.moving.source.write_fence import prepare_write_fence
 
 HISTORY_KEPT_MS = 10_000
 HELD_S = 5  # the mover begins a new attempt within this time
@@ -178,13 +178,13 @@ def test_an_order_in_the_wrong_phase_or_without_confirmation_changes_nothing(mov
 @pytest.mark.long
 def test_an_open_writer_fails_the_cutover_and_is_named(move: Move) -> None:
     mover = move.follow()
-    # The first attempt cannot add the trigger. The second one has it, and cannot raise the fence.
+    # The first attempt cannot add the trigger. The second one has it, and cannot raise the write fence.
     for _ in range(2):
         with move.connect() as writer, writer.transaction():
             writer.execute(ADD_NOTE)
             assert f"process {writer.info.backend_pid} " in move.run("cutover", "--yes", status=1)
             assert move.writable_sides() == {"source"}
-        prepare_fence(move.source, move.record.read(Identity).name, TIMEOUT_S)
+        prepare_write_fence(move.source, move.record.read(Identity).name, TIMEOUT_S)
     assert mover.is_running
     move.run("cutover", "--yes")
     assert move.are_sides_equal()
@@ -285,7 +285,7 @@ def test_back_succeeds_even_if_the_removal_after_it_fails(move: Move) -> None:
     stop(move.follow())
     move.run("cutover", "--yes")
     with move.connect() as reader, reader.transaction():
-        reader.execute(NOTES)  # so the fence's trigger cannot be dropped
+        reader.execute(NOTES)  # so the write fence's trigger cannot be dropped
         assert "could not lock" in move.run("back", "--yes")
         assert move.writable_sides() == {"source"}
     output_of(move.start_mover(), 0)

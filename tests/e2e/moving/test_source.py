@@ -20,8 +20,8 @@ from tests.support.postgres import BINARIES, BINARIES_15, PostgresServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.moving.changes import Change, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import FenceBlocked, MoveError, SchemaChanged, SlotLost, SourceUnavailable
-from txstore.server.moving.source import catalog, fence, obstacles, publication, schema_watch, slots, snapshots
+from txstore.server.moving.errors import MoveError, SchemaChanged, SlotLost, SourceUnavailable, WriteFenceBlocked
+from txstore.server.moving.source import catalog, obstacles, publication, schema_watch, slots, snapshots, write_fence
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.dump import dump_schema
 from txstore.server.moving.source.staging import Sign, Stage
@@ -248,7 +248,7 @@ def test_each_kind_of_table_can_be_updated_and_followed_and_gets_its_identity_ba
         expected.append(({column: updated[column] for column in identity}, None))
     assert db.changes() == expected
 
-    fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+    write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
     for _ in range(2):
         publication.remove_all(db.conn, db.name)
     assert db.rows(LEFTOVERS) == []
@@ -336,7 +336,7 @@ def test_the_copy_and_the_stream_meet_exactly_and_have_the_same_texts(server, st
             assert list(snapshots.copy_rows(snapshot, db.table("no_columns"))) == [[]]
     assert table.columns[:2] == ("ü %", "select")
     assert db.changes(exported.lsn) == [(None, dict(zip(table.columns, texts, strict=True)))]
-    fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+    write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
     with pytest.raises(ReadOnlySqlTransaction, match="has moved"):
         db.app.execute(insert)
     publication.remove_all(db.conn, db.name)
@@ -574,13 +574,13 @@ def test_maintenance_and_the_fence_are_no_changes_of_the_schema(db):
     for statement in HARMLESS:
         admin.execute(statement)
         schema_watch.check_schema(db.conn, expected)
-    fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+    write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
     schema_watch.check_schema(db.conn, expected)
     admin.execute("BEGIN; LOCK items")  # the fingerprints wait for no lock
     assert schema_watch.fingerprints(db.conn).keys() == expected.keys()
 
 
-# The fence
+# The write fence
 
 WRITES = [
     "INSERT INTO a VALUES (5)",
@@ -604,10 +604,10 @@ def test_the_fence_refuses_every_write_until_it_is_lifted(db):
     superuser.execute("SET session_replication_role = replica")
     earlier = db.connect()
     reader = db.connect()
-    for _ in range(2):  # the second time, the sessions have cached the lifted fence
+    for _ in range(2):  # the second time, the sessions have cached the lifted write fence
         earlier.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM a FOR UPDATE")
-        fence.raise_fence(db.conn, db.name, TIMEOUT_S)
-        fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
         for conn, write in [(earlier, WRITES[0]), *itertools.product([db.app, superuser], WRITES)]:
             with pytest.raises(ReadOnlySqlTransaction, match="has moved to txstore"):
                 conn.execute(write)
@@ -615,7 +615,7 @@ def test_the_fence_refuses_every_write_until_it_is_lifted(db):
         db.conn.execute(f"SET LOCAL txstore.mover = '{db.name}'; INSERT INTO public.a VALUES (1)")
 
         reader.execute("BEGIN; SELECT FROM a")
-        fence.lift_fence(db.conn, db.name)
+        write_fence.lift_write_fence(db.conn, db.name)
         reader.execute("COMMIT")
         for conn, write in itertools.product([db.app, superuser, earlier], WRITES):
             conn.execute(write)
@@ -623,7 +623,7 @@ def test_the_fence_refuses_every_write_until_it_is_lifted(db):
 
 def test_only_the_movers_role_can_ask_to_pass_the_fence(db):
     db.publish("CREATE TABLE a (n int)")
-    fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+    write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
     with pytest.raises(ReadOnlySqlTransaction):
         db.app.execute(f"SET txstore.mover = '{db.name}'; INSERT INTO a VALUES (1)")
 
@@ -637,14 +637,14 @@ def test_the_fence_refuses_a_subscription_that_is_enabled_later(server, db, stac
     options = f"connect = false, slot_name = {upstream.name}"
     admin.execute(f"CREATE SUBSCRIPTION feed CONNECTION '{address}' PUBLICATION {upstream.name} WITH ({options})")
     try:
-        fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
         admin.execute("ALTER SUBSCRIPTION feed ENABLE")
         admin.execute("ALTER SUBSCRIPTION feed REFRESH PUBLICATION WITH (copy_data = false)")
         upstream.app.execute("INSERT INTO a VALUES (1)")
         attempts = "SELECT 1 FROM pg_stat_subscription_stats WHERE apply_error_count > 0 UNION TABLE a"
         eventually(lambda: db.rows(attempts))
         assert db.rows("TABLE a") == []
-        fence.lift_fence(db.conn, db.name)
+        write_fence.lift_write_fence(db.conn, db.name)
         eventually(lambda: db.rows("TABLE a") == [(1,)])
     finally:
         admin.execute("ALTER SUBSCRIPTION feed DISABLE; ALTER SUBSCRIPTION feed SET (slot_name = NONE)")
@@ -655,16 +655,16 @@ def test_the_fence_refuses_a_subscription_that_is_enabled_later(server, db, stac
 def test_the_fence_waits_for_a_writer_in_flight_or_names_it(db, has_triggers):
     db.publish("CREATE TABLE a (n int); CREATE TABLE b (n int)")
     if has_triggers:
-        fence.raise_fence(db.conn, db.name, TIMEOUT_S)
-        fence.lift_fence(db.conn, db.name)
+        write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
+        write_fence.lift_write_fence(db.conn, db.name)
     writer = db.connect()
     writer.execute("BEGIN; INSERT INTO b VALUES (1)")
-    with pytest.raises(FenceBlocked, match=rf"process {writer.info.backend_pid} \(user shop, idle in transaction"):
-        fence.raise_fence(db.conn, db.name, 0)
+    with pytest.raises(WriteFenceBlocked, match=rf"process {writer.info.backend_pid} \(user shop, idle in transaction"):
+        write_fence.raise_write_fence(db.conn, db.name, 0)
     db.app.execute("INSERT INTO a VALUES (2); INSERT INTO b VALUES (2)")
 
     with ThreadPoolExecutor() as pool, closing(db.source.connect()) as conn, closing(writer):
-        raising = pool.submit(fence.raise_fence, conn, db.name, TIMEOUT_S)
+        raising = pool.submit(write_fence.raise_write_fence, conn, db.name, TIMEOUT_S)
         wait_for_a_lock_request(db)
         writer.execute("INSERT INTO a VALUES (1); COMMIT")
         raising.result()
@@ -688,7 +688,7 @@ def test_nothing_commits_behind_the_fence_although_writers_take_the_tables_in_al
         try:
             writers = [pool.submit(write_until_refused, writer, db.connect()) for writer in range(len(orders))]
             eventually(lambda: all(commits))
-            fence.raise_fence(db.conn, db.name, TIMEOUT_S)
+            write_fence.raise_write_fence(db.conn, db.name, TIMEOUT_S)
             at_the_fence = db.rows("SELECT count(*) FROM a")
             assert {type(writer.exception(TIMEOUT_S)) for writer in writers} == {ReadOnlySqlTransaction}
         finally:
@@ -700,10 +700,10 @@ def test_the_fence_of_a_superuser_refuses_ddl_and_stays_until_its_schema_is_drop
     db.publish("CREATE TABLE a (n int)")
     admin = db.connect("postgres")
     with closing(db.source_of("postgres").connect()) as conn:
-        fence.raise_fence(conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(conn, db.name, TIMEOUT_S)
         conn.execute(f"CREATE TABLE {db.name}.position (ts bigint PRIMARY KEY)")
-        publication.remove_all(conn, db.name, keeps_fence=True)
-        publication.remove_all(conn, db.name, keeps_fence=True)
+        publication.remove_all(conn, db.name, keeps_write_fence=True)
+        publication.remove_all(conn, db.name, keeps_write_fence=True)
     assert db.rows("SELECT pubname FROM pg_publication UNION SELECT slot_name FROM pg_replication_slots") == []
     assert db.rows("SELECT relreplident FROM pg_class WHERE relname IN ('a', 'position')") == [("d",)]
     refused = ["CREATE TABLE b AS SELECT 1", "ALTER TABLE a DISABLE TRIGGER USER", "DROP TABLE a", "DELETE FROM a"]
@@ -720,7 +720,7 @@ def test_the_fence_of_a_superuser_refuses_ddl_and_stays_until_its_schema_is_drop
 def test_a_long_reader_delays_the_removal_but_not_the_applications_writes(db):
     db.publish("CREATE TABLE a (n int PRIMARY KEY)")
     with closing(db.source_of("postgres").connect()) as conn:
-        fence.raise_fence(conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(conn, db.name, TIMEOUT_S)
         reader = db.connect()
         reader.execute("BEGIN; SELECT FROM a")
         with pytest.raises(MoveError, match=f"process {reader.info.backend_pid} "):
@@ -758,7 +758,7 @@ def test_the_code_of_a_table_runs_only_as_its_owner(server, db, mover):
         db.app.execute("ALTER TABLE items ALTER note SET STATISTICS 5")
         db.app.execute("VACUUM FULL items")
         schema_watch.check_schema(conn, expected)
-        fence.raise_fence(conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(conn, db.name, TIMEOUT_S)
         assert catalog.read_sequences(conn) == [SequenceValue("public", "items_id_seq", 1, False)]
         with conn.transaction():
             stage = Stage(conn, db.name)
@@ -794,7 +794,7 @@ def test_that_code_cannot_reach_the_mover_or_the_rows_of_other_owners(db, statem
         CREATE TABLE a (statement text CHECK (run(statement)))"""
     )
     with closing(db.source_of("postgres").connect()) as conn:
-        fence.raise_fence(conn, db.name, TIMEOUT_S)
+        write_fence.raise_write_fence(conn, db.name, TIMEOUT_S)
 
         def write(statement: str) -> None:
             with conn.transaction():

@@ -172,7 +172,7 @@ def test_a_row_that_arrives_during_the_cutover_gives_the_writes_back_to_the_sour
     move.source.execute("CREATE TABLE invoices (id int PRIMARY KEY, due date)")
     mover = move.follow()
     move.source.execute("INSERT INTO invoices VALUES (1, '20231-03-01')")
-    move.run("cutover", "--yes", status=1)  # this adds the fence's triggers
+    move.run("cutover", "--yes", status=1)  # this adds the write fence's triggers
     move.source.execute("DELETE FROM invoices")
     await_named(move, mover)
 

@@ -18,8 +18,8 @@ from txstore.server.moving import verify, way_back
 from txstore.server.moving.changes import Table
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.catalog import list_tables
-from txstore.server.moving.source.fence import raise_fence
 from txstore.server.moving.source.snapshots import open_snapshot
+from txstore.server.moving.source.write_fence import raise_write_fence
 
 NAME = "txstore_move_0123abcd"
 
@@ -37,12 +37,12 @@ class Twins:
         self.tables: list[Table] = []
 
     def create(self, statements: Sequence[str]) -> None:
-        """Runs the statements on both sides, raises the fence, and begins the way back."""
+        """Runs the statements on both sides, raises the write fence, and begins the way back."""
         for sql in statements:
             self.application.execute(sql)
         self.commit(*statements)
         self.tables = list_tables(self.conn)
-        raise_fence(self.conn, NAME, TIMEOUT_S)
+        raise_write_fence(self.conn, NAME, TIMEOUT_S)
         self.application.execute(f"SET txstore.mover = '{NAME}'")  # so that a test can falsify the source
         way_back.begin(self.conn, NAME, dump.now(self.cluster))
 

@@ -84,7 +84,7 @@ REFUSED: dict[str, Callable[[Cluster], object]] = {
     "a condition that is no fence": lambda app: app.submit(
         Request([Statement("SELECT 1")], conditions=[Statement("TABLE items")])
     ),
-    "too many fences": lambda app: app.execute("SELECT 1", fence=("0" * 32 + "YQ",) * (rights.MAX_FENCES + 1)),
+    "too many fences": lambda app: app.execute("SELECT 1", fence=("0" * 32 + "YQ",) * (rights.MAX_LOCK_FENCES + 1)),
     "time": lambda app: app.submit(Request([Statement("SELECT now()", now_us=1)])),
     "statistics": lambda app: app.submit(Request([Statement("TABLE pg_locks", cluster_rows={"locks": "[]"})])),
     "sequences": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", drawn={1: (7, True, 5)})])),

@@ -60,7 +60,7 @@ NodeNumber = Annotated[int, Meta(ge=1, le=ids.MAX_NODE)]
 ShardName = Annotated[str, matching("s[0-9]{1,5}", "the name of a shard")]
 Age = Annotated[str, matching("[0-9a-f]{64}", "the age from an error: 64 hexadecimal digits")]
 LeaseId = Annotated[str, matching(LEASE_PATTERN, "the id of a lease"), Meta(title="lease")]
-Fence = Annotated[LeaseId, doc("The transaction commits only while this lease of a lock lasts.")]
+LockFence = Annotated[LeaseId, doc("The transaction commits only while this lease of a lock lasts.")]
 KnownSince = Annotated[Time, doc("The answer holds for requests that were first sent after this time.")]
 Value = Annotated[
     Any,

@@ -8,7 +8,7 @@ MoveError               the mover stops, or refuses a request; somebody has to a
 ├── Blocked             another transaction at the source has kept a lock for too long
 ├── PasswordMissing     the source asks for a password, and none was given
 ├── UnfitRows           the store lacks rows that it cannot hold, so there is no cutover
-└── FenceBlocked        the application's transactions have not ended in time; nothing was changed
+└── WriteFenceBlocked   the application's transactions have not ended in time; nothing was changed
 """
 
 from txstore.client.transaction import NOT_OPEN
@@ -55,7 +55,7 @@ class UnfitRows(MoveError):
     """The source has rows that the store cannot hold. The message names them."""
 
 
-class FenceBlocked(MoveError):
+class WriteFenceBlocked(MoveError):
     """The source's writes could not be stopped in time, so they go on."""
 
 

@@ -9,8 +9,8 @@ at the source, takes over the record, and runs the step of the stored phase agai
 *Invariants*:
 
 - The store is open only in MOVED and FINISHING, because its access changes in one transaction with the phase.
-- The source's fence is up before that transaction, and is lifted only in a phase in which the store is closed. Only the
-  connection that holds the lock lifts it. So the application can never write to both sides.
+- The source's write fence is up before that transaction, and is lifted only in a phase in which the store is closed.
+  Only the connection that holds the lock lifts it. So the application can never write to both sides.
 - A cutover or a return goes on only while a command is waiting for it. Otherwise the side that had the writes gets them
   back, so a mover that is started hours later surprises nobody. Meanwhile the mover waits only briefly for a lock at
   the source, and then looks at the order again in a new attempt.
@@ -37,7 +37,7 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading, role_defaults, schema, schema_log, way_back, writing
 from txstore.server.moving.access import Access, access_change
 from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
-from txstore.server.moving.errors import FenceBlocked, MoveError, SourceUnavailable, UnfitRows, is_transient
+from txstore.server.moving.errors import MoveError, SourceUnavailable, UnfitRows, WriteFenceBlocked, is_transient
 from txstore.server.moving.findings import listed
 from txstore.server.moving.follower import Follower
 from txstore.server.moving.materialized_views import ViewCopier, changed_views
@@ -45,7 +45,7 @@ from txstore.server.moving.record import Action, Answer, Identity, Order, Phase,
 from txstore.server.moving.reporter import Reporter
 from txstore.server.moving.rereading import Rereader
 from txstore.server.moving.schema_comparison import SchemaComparison
-from txstore.server.moving.source import catalog, fence, locks, publication, schema_watch, slots, snapshots, views
+from txstore.server.moving.source import catalog, locks, publication, schema_watch, slots, snapshots, views, write_fence
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.stream import ChangeStream
 from txstore.server.moving.status import MEANINGS, problems
@@ -56,7 +56,7 @@ from txstore.server.moving.way_back import WayBack
 RETRY_S = 1.0
 WAY_BACK_PAUSE_S = 0.25
 CLOSE_ENOUGH_S = 2.0  # writes are stopped only when catching up takes no longer, because the pause lasts about as long
-FENCE_TIMEOUT_S = 3.0
+WRITE_FENCE_TIMEOUT_S = 3.0
 SNAPSHOT_WAIT_S = 10  # the mover applies nothing while it waits for the snapshot of a verification
 OTHER_SOURCE = (
     "the source's address leads to another database than the one that is being moved, so nothing was done there. Run "
@@ -97,7 +97,7 @@ def end_deserted_return(record: Record) -> None:
     """Gives the writes back to the store if no command waits for the return any more.
 
     This needs neither the source nor its lock, so it also works while the source is down or a mover hangs. The new
-    token keeps that mover from reaching the phase in which it would lift the fence.
+    token keeps that mover from reaching the phase in which it would lift the write fence.
     """
     state = record.read(State)
     if state is None or state.phase != Phase.RETURNING:
@@ -394,9 +394,9 @@ class _Attempt:
                     return
                 schema_log.open_log(self._cluster, self._database, self._control)
                 self._progress.activity = "adding the triggers to the source"
-                fence.prepare_fence(self._control, self._name, FENCE_TIMEOUT_S)
+                write_fence.prepare_write_fence(self._control, self._name, WRITE_FENCE_TIMEOUT_S)
                 self._views.copy()  # the pause would have to copy a view that was refreshed meanwhile
-            except (FenceBlocked, UnfitRows) as error:
+            except (WriteFenceBlocked, UnfitRows) as error:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
             self._switch.prepared_for = order.id
@@ -444,10 +444,10 @@ class _Attempt:
                 raise
             self._give_writes_back_to_source()
             self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
-            if not isinstance(error, FenceBlocked | UnfitRows):
+            if not isinstance(error, WriteFenceBlocked | UnfitRows):
                 raise
             return
-        # The store is open now, so no later error may lift the fence.
+        # The store is open now, so no later error may lift the write fence.
         outcome = "The store takes the writes now."
         if self._switch.paused_at is not None:  # otherwise an earlier mover has stopped them
             pause_s = time.monotonic() - self._switch.paused_at
@@ -458,7 +458,7 @@ class _Attempt:
     def _drain_source(self) -> bool:
         """Stops the source's writes, and gives the store all that it has. Returns False if the order is withdrawn."""
         record = self._record
-        fence.raise_fence(self._control, self._name, FENCE_TIMEOUT_S)
+        write_fence.raise_write_fence(self._control, self._name, WRITE_FENCE_TIMEOUT_S)
         with locks.brief_waits(self._control):
             if not self._follow_until(slots.flush_lsn(self._control), Action.CUTOVER):
                 return False
@@ -473,7 +473,7 @@ class _Attempt:
         return True
 
     def _give_writes_back_to_source(self) -> None:
-        fence.lift_fence(self._control, self._name)
+        write_fence.lift_write_fence(self._control, self._name)
         self._enter(Phase.FOLLOWING)
 
     # -- the way back
@@ -552,7 +552,7 @@ class _Attempt:
         self._enter_for(order, Phase.REOPENING)
 
     def _reopen(self) -> None:
-        fence.lift_fence(self._control, self._name)
+        write_fence.lift_write_fence(self._control, self._name)
         self._confirm_return()  # the removal may have to wait for the application's readers
         self._progress.activity = "removing the move's objects from the source"
         publication.remove_all(self._control, self._name)
@@ -576,7 +576,7 @@ class _Attempt:
         self._stream_resources.close()
         # The source gets no more rows, so these values are past all that it has.
         catalog.set_sequences(self._control, reading.read_sequences(self._cluster, self._database), is_strict=False)
-        publication.remove_all(self._control, self._name, keeps_fence=True)
+        publication.remove_all(self._control, self._name, keeps_write_fence=True)
         self._record.delete()
         self._has_ended = True
 

@@ -54,7 +54,7 @@ class Phase(StrEnum):
     CUTTING_OVER = "cutting over"
     MOVED = "moved"  # the store takes the writes, and the source follows it
     RETURNING = "returning"
-    REOPENING = "reopening"  # the source has all commits, and its fence is being lifted
+    REOPENING = "reopening"  # the source has all commits, and its write fence is being lifted
     RETURNED = "returned"  # the source takes the writes again, and the store's copy is outdated
     FINISHING = "finishing"
     ABANDONING = "abandoning"

@@ -15,7 +15,7 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving import schema_log, settings
 from txstore.server.moving.findings import listed
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.locks import fence_pass
+from txstore.server.moving.source.locks import write_fence_pass
 from txstore.server.moving.source.owners import run_as
 from txstore.server.state import roles
 
@@ -50,7 +50,7 @@ def _set(conn: Connection, name: str, role: str, clause: str) -> bool:
     subject = f"ROLE {Identifier(role).as_string()} IN DATABASE {Identifier(conn.info.dbname).as_string()}"
     try:
         with conn.transaction():
-            conn.execute(fence_pass(name))
+            conn.execute(write_fence_pass(name))
             run_as(conn, role, f"ALTER {subject} {clause}")
     except psycopg.ProgrammingError, psycopg.DataError:
         return False

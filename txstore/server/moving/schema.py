@@ -239,7 +239,7 @@ class SchemaBuilder:
         grantor = ""
         for sql in obj.statements:
             words = lexer.words_of(sql)
-            # The fence of another move is an obstacle of its own.
+            # The write fence of another move is an obstacle of its own.
             if _REPLICA_IDENTITY.match(words) or ("TRIGGER" in obj.kind and f" function {NAME_PREFIX}" in words):
                 continue
             if words.startswith("set session authorization "):

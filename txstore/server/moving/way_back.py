@@ -43,7 +43,7 @@ from txstore.server.moving.reading import Name
 from txstore.server.moving.source import migrating
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.catalog import list_tables, set_sequences
-from txstore.server.moving.source.locks import fence_pass
+from txstore.server.moving.source.locks import write_fence_pass
 from txstore.server.moving.source.migrating import Migrator, StatementFailed
 from txstore.server.moving.source.staging import Sign, Stage, image_of
 
@@ -65,7 +65,7 @@ def begin(conn: Connection, name: str, ts: int) -> None:
     new WayBack makes all rows of the source equal to the store's.
     """
     with source_errors(), conn.transaction():
-        conn.execute(fence_pass(name))
+        conn.execute(write_fence_pass(name))
         conn.execute(SQL(_BEGIN).format(position=Identifier(name, POSITION_TABLE), ts=ts))
 
 

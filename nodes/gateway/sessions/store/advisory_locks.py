@@ -5,10 +5,10 @@ that its session does not have, and is undone. The session *reserves* that lock,
 counting a call, and runs the statement again. Only the calls of the last run count, and a reserved lock that this has
 not used is released (docs/architecture/sql.md#effects).
 
-A named lock is a lease, which the session renews in the background, and can lose. So a write is *fenced*: it commits
-only on the condition that the leases still hold.
+A named lock is a lease, which the session renews in the background, and can lose. So a write has a *lock fence*: it
+commits only on the condition that the leases still hold.
 
-*Invariant*: a write is fenced by the advisory locks that its session held when it wrote.
+*Invariant*: a write's lock fence has the advisory locks that its session held when it wrote.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class AdvisoryLocks:
         return tuple([held.lock.lease for held in self._held.values()])
 
     @property
-    def fence(self) -> list[Statement]:
+    def lock_fence(self) -> list[Statement]:
         """Returns the conditions under which a write may commit: that the session still has each of its leases."""
         return conditions_of(self.leases) if self._held else []
 
@@ -153,7 +153,7 @@ class AdvisoryLocks:
     def keep_for_transaction(self) -> None:
         """Keeps the locks that are in use until the transaction ends.
 
-        A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before.
+        A transaction that writes needs its locks as the lock fence of its commit, even if it unlocks them before.
         """
         for held in self._held.values():
             if held.uses.total():

@@ -259,9 +259,9 @@ class SessionRunner:
         return results
 
     async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
-        """Sends a one-shot request that commits, with the session's idempotency key and its advisory locks' fence."""
+        """Sends a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL
-        request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=self._locks.fence)
+        request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=self._locks.lock_fence)
         reply = await self._transactions.submit(request, commands)
         self._on_committed(reply)
         # DDL returns no rows, so it does not matter if its results were lost.

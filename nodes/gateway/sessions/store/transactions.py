@@ -451,7 +451,7 @@ class Transactions:
         try:
             self.require_writer()
             if block.txn is None:
-                request = Request(list(last), self.settings.timeout_ms, conditions=self.locks.fence)
+                request = Request(list(last), self.settings.timeout_ms, conditions=self.locks.lock_fence)
                 reply = await self.submit(request, [COMMIT_COMMAND])
             else:
                 reply = await self._commit_txn(block.txn, last)
@@ -472,7 +472,7 @@ class Transactions:
         self._channel.announce(txn.id)
         try:
             reply: Reply = await self.interrupts.wait(
-                self._call(txn, TxnOp.COMMIT, self.locks.fence), partial(self._fence, txn)
+                self._call(txn, TxnOp.COMMIT, self.locks.lock_fence), partial(self._fence, txn)
             )
             return reply
         except OutcomeUnknown as error:

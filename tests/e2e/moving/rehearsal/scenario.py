@@ -203,7 +203,8 @@ class Rehearsal:
     def _go_back_with_kills(self) -> None:
         """The second kill comes when the source takes writes again, which a new mover must not overwrite."""
         with self._testbed.connect(Side.SOURCE) as reader, reader.transaction():
-            reader.execute("LOCK TABLE shop_archive IN ACCESS SHARE MODE")  # its part of the fence cannot be dropped
+            # While this lock is held, its part of the write fence cannot be dropped.
+            reader.execute("LOCK TABLE shop_archive IN ACCESS SHARE MODE")
             with self._held_switch() as command:
                 self._stop_mover()
             self._start_mover()

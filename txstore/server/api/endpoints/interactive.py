@@ -40,7 +40,7 @@ class Savepoint(Input):
 class Commit(fields.Timeout):
     """The options of a commit."""
 
-    fence: fields.Fence = ""
+    fence: fields.LockFence = ""
 
 
 class Open(Struct):

@@ -106,7 +106,7 @@ class OneShot(Statements):
     as_of: AsOf = ""
     max_staleness_ms: Annotated[int, Meta(ge=1, le=requests.MAX_STALENESS_MS)] = 0
     session_token: Annotated[Timestamp, doc("The request sees all that the reply with this token saw and did.")] = ""
-    fence: fields.Fence = ""
+    fence: fields.LockFence = ""
 
     def request(self, key: str) -> requests.Request:
         """Returns the request for the store, with this idempotency key or "". Raises BadRequest."""

@@ -30,8 +30,8 @@ LEFT JOIN pg_stat_activity USING (pid)
 ORDER BY xact_start NULLS FIRST LIMIT 5"""
 
 
-def fence_pass(name: str) -> str:
-    """Returns the statement after which a transaction passes the fence of the move `name`."""
+def write_fence_pass(name: str) -> str:
+    """Returns the statement after which a transaction passes the write fence of the move `name`."""
     return f"SET LOCAL txstore.mover = '{name}'"
 
 
@@ -53,13 +53,13 @@ def brief_waits(conn: Connection) -> Iterator[None]:
 def change_schema(
     conn: Connection, name: str, relations: Sequence[str], sql: str, timeout_s: float, longest_wait_s: float = 0.5
 ) -> None:
-    """Runs `sql`, which locks the `relations`, as one transaction that passes the fence of the move `name`.
+    """Runs `sql`, which locks the `relations`, as one transaction that passes the write fence of the move `name`.
 
     The application waits for at most `longest_wait_s` at a time. Raises Blocked if an attempt fails after
     `timeout_s`.
     """
     deadline = time.monotonic() + timeout_s
-    steps = [fence_pass(name)]
+    steps = [write_fence_pass(name)]
     if relations:
         # This lock ends an autovacuum, and no read or write queues behind it.
         steps.append(_lock_timeout(_AUTOVACUUM_WAIT_S))

@@ -16,9 +16,9 @@ from psycopg.sql import SQL, Identifier
 from txstore.protocol.schema_log import LoggedStatement
 from txstore.server.backups.terminal import one_line
 from txstore.server.moving.errors import Blocked, SchemaChanged, SourceUnavailable
-from txstore.server.moving.source import fence
+from txstore.server.moving.source import write_fence
 from txstore.server.moving.source.address import Connection, move_error
-from txstore.server.moving.source.locks import fence_pass
+from txstore.server.moving.source.locks import write_fence_pass
 from txstore.server.moving.source.owners import run_as, run_as_owner
 
 _CREATE_REPLACEMENTS = "CREATE TABLE IF NOT EXISTS {name}.replacements (id text PRIMARY KEY, sql text NOT NULL)"
@@ -48,7 +48,7 @@ class StatementFailed(SchemaChanged):
 def prepare(conn: Connection, name: str) -> None:
     """Readies the source of the move `name` for schema changes."""
     with conn.transaction():
-        conn.execute(f"{fence_pass(name)}; {_CREATE_REPLACEMENTS.format(name=name)}")
+        conn.execute(f"{write_fence_pass(name)}; {_CREATE_REPLACEMENTS.format(name=name)}")
         # A table whose deletions are published could not lose its primary key.
         if conn.execute("SELECT FROM pg_publication WHERE pubname = %s AND pubdelete", [name]).rowcount:
             conn.execute(f"ALTER PUBLICATION {name} SET (publish = '')")
@@ -74,8 +74,8 @@ class Migrator:
         return bool(self._texts())
 
     def run(self) -> None:
-        """Runs all statements in the open transaction, and fences the new tables."""
-        self._conn.execute(fence_pass(self._name))
+        """Runs all statements in the open transaction, and extends the write fence to the new tables."""
+        self._conn.execute(write_fence_pass(self._name))
         self._views = []
         for id, sql in self._texts().items():
             if view := self._statements[id].view:
@@ -83,7 +83,7 @@ class Migrator:
             else:
                 self._run(id, sql)
         self._mark_as_done(list(self._statements))
-        fence.extend_fence(self._conn, self._name)
+        write_fence.extend_write_fence(self._conn, self._name)
 
     def fill_views(self) -> None:
         """Refreshes the materialized views that the store has filled. Call it once the tables have their rows.
@@ -104,7 +104,7 @@ class Migrator:
         enums = {self._statements[id].enum for id, sql in texts.items() if sql.lstrip().lower().startswith("alter")}
         ids = [id for id in texts if self._statements[id].enum in enums - {""}]
         with self._conn.transaction():
-            self._conn.execute(fence_pass(self._name))
+            self._conn.execute(write_fence_pass(self._name))
             for id in ids:
                 self._run(id, texts[id])
             self._mark_as_done(ids)

@@ -33,7 +33,7 @@ SELECT 'txstore_runner_' || role.oid, EXISTS (
     SELECT FROM pg_class WHERE relnamespace = pg_my_temp_schema()
         AND (relname, relowner) = ('txstore_runner_' || role.oid, role.oid))
 FROM pg_roles AS role WHERE rolname = %s"""
-# The first statement passes the fence, which would refuse the GRANT. An index needs a function that claims to be
+# The first statement passes the write fence, which would refuse the GRANT. An index needs a function that claims to be
 # IMMUTABLE, and only one that does not may write. REASSIGN OWNED may have given an earlier runner away.
 _CREATE_RUNNER = f"""
 SELECT set_config('txstore.mover', nspname, true) FROM pg_namespace

@@ -10,7 +10,7 @@ import secrets
 
 from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import MoveError
-from txstore.server.moving.source import fence
+from txstore.server.moving.source import write_fence
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.catalog import USER_RELATIONS, list_tables, tables_without_identity
 from txstore.server.moving.source.locks import change_schema
@@ -100,13 +100,14 @@ def _refuse_unpublishable(conn: Connection, unidentified: list[Table]) -> None:
 
 
 @source_errors()
-def remove_all(conn: Connection, name: str, keeps_fence: bool = False, timeout_s: float = LOCK_TIMEOUT_S) -> None:
-    """Removes what the move has made at the source. If it `keeps_fence`, `DROP SCHEMA name CASCADE` removes the rest.
+def remove_all(conn: Connection, name: str, keeps_write_fence: bool = False, timeout_s: float = LOCK_TIMEOUT_S) -> None:
+    """Removes what the move has made at the source. If it `keeps_write_fence`, `DROP SCHEMA name CASCADE` removes the
+    rest.
 
     Raises MoveError if a table stays locked. The fence is lifted and the slot is gone by then, and a new call goes on.
     """
-    if not keeps_fence:
-        fence.lift_fence(conn, name)
+    if not keeps_write_fence:
+        write_fence.lift_write_fence(conn, name)
     drop_slot(conn, name)
     change_schema(conn, name, [], f"DROP PUBLICATION IF EXISTS {name}", timeout_s)
     helper_tables = [table for (table,) in conn.execute(_HELPER_TABLES, [name])]
@@ -118,6 +119,6 @@ def remove_all(conn: Connection, name: str, keeps_fence: bool = False, timeout_s
             change_schema(conn, name, [table], sql, timeout_s)
     for table in helper_tables:
         change_schema(conn, name, [table], f"DROP TABLE {table}", timeout_s)
-    if not keeps_fence:
-        fence.drop_triggers(conn, name, timeout_s)
+    if not keeps_write_fence:
+        write_fence.drop_triggers(conn, name, timeout_s)
         change_schema(conn, name, [], f"DROP SCHEMA IF EXISTS {name} CASCADE", timeout_s)

@@ -22,7 +22,7 @@ from txstore.server.backups.terminal import one_line
 from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import Diverged, SchemaChanged
 from txstore.server.moving.source.address import Connection
-from txstore.server.moving.source.locks import fence_pass
+from txstore.server.moving.source.locks import write_fence_pass
 from txstore.server.moving.source.owners import run_as_owner
 
 _BEGIN = """
@@ -71,7 +71,7 @@ JOIN pg_opclass AS class ON class.oid = indclass[number]
 JOIN pg_amop ON amopfamily = opcfamily AND amoplefttype = opcintype AND amoprighttype = opcintype AND amopstrategy = 3
 JOIN pg_operator AS operator ON operator.oid = amopopr
 WHERE indrelid = %s::oid AND indisunique AND indimmediate AND indpred IS NULL ORDER BY indisprimary"""
-# These triggers fire in spite of session_replication_role. Those of the fence let the mover pass.
+# These triggers fire in spite of session_replication_role. Those of the write fence let the mover pass.
 _EAGER_TRIGGERS = """
 SELECT tgrelid, tgname, CASE tgenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END
 FROM pg_trigger JOIN pg_proc AS routine ON routine.oid = tgfoid
@@ -102,7 +102,7 @@ class Stage:
         self._name = name
         self._signs: dict[Table, set[Sign]] = {}
         self._commands: dict[Table, list[Composable]] = {}  # these come before the images
-        conn.execute(f"{fence_pass(name)}; {_BEGIN}")
+        conn.execute(f"{write_fence_pass(name)}; {_BEGIN}")
         if conn.execute(_HAS_IMAGES).fetchone() == (False,):
             conn.execute(_CREATE_IMAGES)
 

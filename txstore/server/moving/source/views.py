@@ -7,7 +7,7 @@ from collections.abc import Generator
 from psycopg.errors import ObjectNotInPrerequisiteState
 
 from txstore.server.moving.changes import Table
-from txstore.server.moving.errors import FenceBlocked
+from txstore.server.moving.errors import WriteFenceBlocked
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.owners import run_as_owner
 from txstore.server.moving.source.snapshots import SnapshotOutdated, _selected_rows
@@ -34,6 +34,7 @@ def read_rows(snapshot: Connection, view: Table) -> Generator[list[str | None]]:
 
 @source_errors()
 def refuse_running_refresh(conn: Connection) -> None:
-    """Raises FenceBlocked while a view is being refreshed. The fence does not wait for that as for other writers."""
+    """Raises WriteFenceBlocked while a view is being refreshed. The write fence does not wait for that as for other
+    writers."""
     for (view,) in conn.execute(_BEING_REFRESHED):
-        raise FenceBlocked(f"the source is refreshing {view}: try again when that has ended")
+        raise WriteFenceBlocked(f"the source is refreshing {view}: try again when that has ended")

@@ -5,13 +5,13 @@ the view says "lifted", which stops nobody. One statement then replaces the view
 holds a lock on the view, so that statement waits for exactly those, and new writers queue behind it. Locking the tables
 instead would deadlock again and again with an application that writes to them in different orders.
 
-*Invariant*: once `raise_fence` has returned, a write commits only if its session has logged in as the mover's role or
-a member of it, and has set `txstore.mover`. Triggers and the definitions of views ignore snapshots, so this also holds
-for transactions that began earlier.
+*Invariant*: once `raise_write_fence` has returned, a write commits only if its session has logged in as the mover's
+role or a member of it, and has set `txstore.mover`. Triggers and the definitions of views ignore snapshots, so this
+also holds for transactions that began earlier.
 
-The fence does not stop `nextval`. It stops DDL only if the mover is a superuser, because that needs an event trigger.
-A subscription fires no statement's trigger, so each table also gets a trigger for rows, which fires only for replicas.
-An enabled subscription would then fail for ever, so the fence is not raised while the database has one.
+The write fence does not stop `nextval`. It stops DDL only if the mover is a superuser, because that needs an event
+trigger. A subscription fires no statement's trigger, so each table also gets a trigger for rows, which fires only for
+replicas. An enabled subscription would then fail for ever, so the write fence is not raised while the database has one.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from txstore.server.moving.errors import Blocked, FenceBlocked
+from txstore.server.moving.errors import Blocked, WriteFenceBlocked
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.catalog import USER_RELATIONS
 from txstore.server.moving.source.locks import change_schema
@@ -79,8 +79,9 @@ WHERE subenabled AND datname = current_database() ORDER BY 1"""
 
 
 @source_errors()
-def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
-    """Adds the triggers that are missing, while the application goes on. Raises FenceBlocked as `raise_fence` does."""
+def prepare_write_fence(conn: Connection, name: str, timeout_s: float) -> None:
+    """Adds the triggers that are missing, while the application goes on. Raises WriteFenceBlocked as
+    `raise_write_fence` does."""
     _refuse_subscriptions(conn)
     with _giving_up():
         if not _has_view(conn, name):
@@ -89,36 +90,36 @@ def prepare_fence(conn: Connection, name: str, timeout_s: float) -> None:
             change_schema(conn, name, [table], sql, timeout_s, _LONGEST_WAIT_S)
 
 
-def extend_fence(conn: Connection, name: str) -> None:
-    """Fences the tables that the open transaction has created, or whose triggers it has switched. It must pass the
-    fence itself.
+def extend_write_fence(conn: Connection, name: str) -> None:
+    """Extends the write fence to the tables that the open transaction has created, or whose triggers it has switched.
+    It must pass the fence itself.
     """
     for _, sql in _missing_triggers(conn, name):
         conn.execute(sql)
 
 
 def _missing_triggers(conn: Connection, name: str) -> Iterator[tuple[str, str]]:
-    """Yields each table that the fence does not cover, with the statements that change this."""
+    """Yields each table that the write fence does not cover, with the statements that change this."""
     for table, has_rows, has_triggers in conn.execute(_OPEN_TABLES.replace("{name}", name)).fetchall():
         steps = [_DROP_TRIGGERS] if has_triggers else []
         steps += [_ADD_TRIGGER, _ADD_ROW_TRIGGER] if has_rows else [_ADD_TRIGGER]
         yield table, "; ".join(steps).format(name=name, table=table)
 
 
-def raise_fence(conn: Connection, name: str, timeout_s: float) -> None:
-    """Prepares the fence, and returns once the writers in flight have ended and all later ones are refused.
+def raise_write_fence(conn: Connection, name: str, timeout_s: float) -> None:
+    """Prepares the write fence, and returns once the writers in flight have ended and all later ones are refused.
 
-    Raises FenceBlocked if it has waited about `timeout_s` for one lock, or if a subscription is enabled. Then the
+    Raises WriteFenceBlocked if it has waited about `timeout_s` for one lock, or if a subscription is enabled. Then the
     application goes on writing.
     """
-    prepare_fence(conn, name, timeout_s)
+    prepare_write_fence(conn, name, timeout_s)
     if not is_raised(conn, name):
         with _giving_up():
             _replace_view(conn, name, True, timeout_s)
 
 
 @source_errors()
-def lift_fence(conn: Connection, name: str) -> None:
+def lift_write_fence(conn: Connection, name: str) -> None:
     """Lets the application write again. It locks no table, so it waits for no reader. The triggers stay."""
     if is_raised(conn, name):
         _replace_view(conn, name, False, _LIFT_TIMEOUT_S)
@@ -141,12 +142,12 @@ def _giving_up() -> Iterator[None]:
     try:
         yield
     except Blocked as error:
-        raise FenceBlocked(f"the writes at the source were not stopped, because {error}") from None
+        raise WriteFenceBlocked(f"the writes at the source were not stopped, because {error}") from None
 
 
 def _refuse_subscriptions(conn: Connection) -> None:
     if subscriptions := [subscription for (subscription,) in conn.execute(_ENABLED_SUBSCRIPTIONS)]:
-        raise FenceBlocked(
+        raise WriteFenceBlocked(
             "the writes at the source were not stopped, because these subscriptions bring rows that the store would "
             f"never get: {', '.join(subscriptions)}. Run ALTER SUBSCRIPTION … DISABLE there, and try again"
         )
@@ -162,7 +163,7 @@ def _replace_view(conn: Connection, name: str, is_raised: bool, timeout_s: float
 
 
 def _helper_objects(conn: Connection, name: str) -> str:
-    """Returns the statements that make a lifted fence, without the tables' triggers."""
+    """Returns the statements that make a lifted write fence, without the tables' triggers."""
     refuse = _REFUSE.format(name=name)
     steps = [
         f"CREATE SCHEMA IF NOT EXISTS {name}",
