@@ -107,7 +107,7 @@ class GrantHistories:
         self._routines = {obj.name for obj in saved if obj.kind in schema_objects.ROUTINES}
         self._tables = schema_objects.tables_of_sequences(saved)
         self._histories = {obj.id: _History(obj, obj, 0, {_name(obj)}, set(), _rights(obj)) for obj in saved}
-        self._namesakes = defaultdict[tuple[str, str], list[_History]](list)
+        self._successors_by_name = defaultdict[tuple[str, str], list[_History]](list)
         self._follow(later)
 
     def _follow(self, later: list[DefinitionVersion]) -> None:
@@ -125,7 +125,7 @@ class GrantHistories:
                 history = _History(obj, obj, 0, set(), set(), set())
             # A restored object has its id from a hidden database, and so gets its name later.
             if history.first.id not in saved_ids and _name(obj) not in history.names:
-                self._namesakes[_name(obj)].append(history)
+                self._successors_by_name[_name(obj)].append(history)
             self._histories[obj.id] = history
             history.last = obj
             history.seen_at = version.ts
@@ -141,9 +141,9 @@ class GrantHistories:
         return self._histories.get(saved.id) or _History(saved, saved, self._listed_at, set(), set(), _rights(saved))
 
     def _histories_of(self, saved: SchemaObject) -> list[_History]:
-        """Returns the object's own history, and then those of its later namesakes."""
+        """Returns the object's own history, and then those of later objects with the same name."""
         own = self._history(saved)
-        return [own, *(history for name in sorted(own.names) for history in self._namesakes.get(name, ()))]
+        return [own, *(history for name in sorted(own.names) for history in self._successors_by_name.get(name, ()))]
 
     def is_known(self, saved: SchemaObject) -> bool:
         """Returns False if the object has disappeared within a gap, so that anything may have been revoked before."""
@@ -180,14 +180,14 @@ class GrantHistories:
         """Returns the owner for a restored object, which is never one that has lost it since.
 
         It is `txstore_orphan` if the new owner would get code that it has not accepted, or if the last owner has lost a
-        later namesake.
+        later object with the same name.
         """
         if table := self._tables.get(saved.id):
             return self.owner(table)
-        history, *namesakes = self._histories_of(saved)
+        history, *successors = self._histories_of(saved)
         original = history.first
         owner = history.last.privileges.owner
-        if owner != ADMIN and any(owner in later.owners - {later.last.privileges.owner} for later in namesakes):
+        if owner != ADMIN and any(owner in later.owners - {later.last.privileges.owner} for later in successors):
             return ORPHAN
         if owner == original.privileges.owner:
             return owner

@@ -52,8 +52,8 @@ def naming_broken(database: EmbeddedDatabase, identifiers: set[str]) -> Iterator
     mentioned = database.entries.mentioned(identifiers) if database.broken else []
     broken = [entry for entry in mentioned if entry.name in database.broken]
     for entry in broken:
-        has_namesake = sum(other.short_name == entry.short_name for other in mentioned) > 1
-        if entry.kind in ROUTINES or has_namesake or {"if", "exists"} <= identifiers:
+        is_ambiguous = sum(other.short_name == entry.short_name for other in mentioned) > 1
+        if entry.kind in ROUTINES or is_ambiguous or {"if", "exists"} <= identifiers:
             database.refuse_broken([entry])
     try:
         yield

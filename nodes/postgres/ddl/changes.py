@@ -399,7 +399,7 @@ def load_affected(
     ]
     affected = database.with_dependencies([*closure(named, neighbours), *callers])
     database.load(affected)
-    database.load(overloads.namesakes(database.entries, affected))
+    database.load(overloads.candidates(database.entries, affected))
     return [entry for entry in affected if entry.kind != EntryKind.SEQUENCE or entry.name not in database.broken]
 
 

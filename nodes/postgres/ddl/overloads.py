@@ -2,13 +2,14 @@
 
 PostgreSQL binds a call to its function's id for ever. The store keeps the printed text, and looks the name up whenever
 it loads the definition or computes the key of an index. A function that fits better would win there, and so would a
-type of that name, which turns the call into a cast. Both are *namesakes* of the call.
+type of that name, which turns the call into a cast. Both are *candidates* for the call.
 
-*Invariant*: each stored text was printed, and its meaning was tried (reloading.py), beside all namesakes of its calls.
-So it means the same with any of them loaded. Three things ensure that:
+*Invariant*: each stored text was printed, and its meaning was tried (reloading.py), beside all candidates for its
+calls. So it means the same with any of them loaded. Three things ensure that:
 
-- A dry run loads the namesakes of what it describes. PostgreSQL then prints a call with its schema where necessary.
-- A change that adds a namesake also describes the definitions with such calls, and stores their new texts.
+- A dry run loads the candidates for the calls that it describes. PostgreSQL then prints a call with its schema where
+  necessary.
+- A change that adds a candidate also describes the definitions with such calls, and stores their new texts.
 - Locks on the called names order two such changes (`_word_locks` in nodes/sql/ddl/planner.py).
 """
 
@@ -37,18 +38,18 @@ def _calls_to(obj: TableDef | PgObject) -> set[Call]:
     return {Call(schema, short_name) for short_name in names}
 
 
-def namesakes(entries: Catalog, definitions: list[TableDef]) -> list[TableDef]:
+def candidates(entries: Catalog, definitions: list[TableDef]) -> list[TableDef]:
     """Returns the entries that the calls in these definitions could mean."""
     if not entries.has_code:
         return []
     calls = {call for entry in definitions for call in calls_in(entry.script)}
     names = {short_name for call in calls for short_name in (call.name, call.name.removeprefix("_"))}
-    candidates = [entry for short_name in sorted(names) for entry in entries.with_short_name(short_name)]
-    return [entry for entry in candidates if _calls_to(entry) & calls]
+    same_named = [entry for short_name in sorted(names) for entry in entries.with_short_name(short_name)]
+    return [entry for entry in same_named if _calls_to(entry) & calls]
 
 
 def callers(entries: Catalog, dry_run: DryRun) -> list[TableDef]:
-    """Returns the entries with a call that gets a new or changed namesake.
+    """Returns the entries with a call that gets a new or changed candidate.
 
     Raises NotSupported if one is an index that is being built, whose text no other change can replace.
     """

@@ -234,10 +234,10 @@ def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
     schema = entries.schema(context.temp_schema)
     if schema is None or context.search_path[:1] != (context.temp_schema,) or "create" not in identifiers_in(sql):
         return context
-    for namesake in entries.mentioned({temp_entry.short_name for temp_entry in entries.dependents(schema)}):
-        if not temporary.schema_of(namesake.name):
+    for same_named in entries.mentioned({temp_entry.short_name for temp_entry in entries.dependents(schema)}):
+        if not temporary.schema_of(same_named.name):
             raise NotSupported(
-                f'CREATE in a DO block while a temporary object hides "{namesake.short_name}": drop that'
+                f'CREATE in a DO block while a temporary object hides "{same_named.short_name}": drop that'
             )
     return replace(context, search_path=(*context.search_path[1:], context.temp_schema))
 

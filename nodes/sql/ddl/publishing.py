@@ -33,7 +33,8 @@ MAX_PUBLISHED_BYTES = 12 << 20  # in one transaction; `s0` gets these entries, a
 
 def plan_adoption(request: DdlRequest, entries: Catalog, hidden: str, name: str) -> DdlPlan:
     """Plans ADOPT_ROWS. The table `name`, which the request's transaction has just created, and its indexes get the
-    rows of their namesakes in the namespace `hidden`. Raises BadRequest unless they store rows in the same way.
+    rows of the entries with the same names in the namespace `hidden`. Raises BadRequest unless they store rows in the
+    same way.
     """
     table = entries.by_name[entries.namespace + name]
     empty = [table, *entries.indexes(table)]

@@ -61,7 +61,8 @@ class Dependents:
         return ""
 
     def omission(self, obj: SchemaObject, cause: str) -> Omission:
-        # The statements find what they need by name, so they would use the namesake that the restore has refused.
+        # The statements find what they need by name, so they would use the object of that name which the restore has
+        # refused.
         advice = "Remove that cause first, and then run"
         return Omission(f"Left out {describe(obj)}, because {cause}", self._roles.creation(obj), advice)
 

@@ -266,8 +266,8 @@ class SavedRoles:
             for grant in acl:
                 if grant.grantee != granted.owner:
                     statements += self._grant_statements(saved, column, grant)
-        # If only OWNER TO failed, the superuser would own a user's code. If only CREATE did, a namesake would get
-        # the owner and the grants.
+        # If only OWNER TO failed, the superuser would own a user's code. If only CREATE did, another object of that
+        # name would get the owner and the grants.
         return ["BEGIN", *statements, "COMMIT"] if len(statements) > 1 else statements
 
     def _owner_statements(self, saved: SchemaObject) -> list[str]:

@@ -82,8 +82,8 @@ def changed_since(
 ) -> list[SchemaObject]:
     """Returns the shared types and functions of which the table needs a copy, in the order of their creation.
 
-    These are the ones whose namesake among the cluster's `existing` objects does not fit the saved rows, the
-    functions that another role has overloaded since the `saved` objects, and those that need such a one. `own` and
+    These are the ones whose name belongs to one of the cluster's `existing` objects that does not fit the saved rows,
+    the functions that another role has overloaded since the `saved` objects, and those that need such a one. `own` and
     `shared` are the results of `rename`.
     """
     ordered = schema.in_dependency_order(shared)

@@ -236,7 +236,7 @@ class TableRestore:
 
 
 def _adoption(hidden: Destination, table: SchemaObject) -> list[str]:
-    """Returns the request that gives a new table the rows of its hidden namesake."""
+    """Returns the request that gives a new table the rows of the hidden table with the same name."""
     return [system_statement(ADOPT_ROWS, (hidden.namespace, table.name))]
 
 

@@ -151,7 +151,7 @@ def _with_id(commit: Commit, segment: Segment) -> Commit:
     return commit._replace(id=segment.transactions.get(commit.ts, commit.id))
 
 
-def namesakes(inventory: Inventory, span: Span, table: str) -> list[str]:
+def same_named_tables(inventory: Inventory, span: Span, table: str) -> list[str]:
     """Returns the tables of other schemas that have the short name of `table`, and have changed within the span."""
     short_name = table.rpartition(".")[2]
     names = set[str]()

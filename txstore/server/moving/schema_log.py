@@ -82,7 +82,8 @@ def source_roles(cluster: Cluster, database: str, conn: Connection) -> tuple[dic
 
 
 def _store_ids(cluster: Cluster, database: str, conn: Connection) -> dict[int, int]:
-    """Returns the ids of the store's roles by the oids of the source's. A later namesake stands for nobody."""
+    """Returns the ids of the store's roles by the oids of the source's. A later role of the same name stands for
+    nobody."""
     identity = Record(cluster, database).read(Identity)
     if identity is None or identity.roles is not None:
         return {int(oid): role.id for oid, role in role_origins.read(cluster, database).items()}

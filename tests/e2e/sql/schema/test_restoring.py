@@ -258,7 +258,7 @@ def test_a_disabled_trigger_stays_so_and_a_disabled_key_comes_back_with_its_orph
 
 
 @pytest.mark.parametrize(
-    ("definition", "namesake"),
+    ("definition", "overload"),
     [
         (
             """ALTER TABLE bait ADD CHECK (to_json(id) IS NOT NULL); CREATE VIEW peek AS SELECT to_json(id) FROM bait;
@@ -269,15 +269,15 @@ def test_a_disabled_trigger_stays_so_and_a_disabled_key_comes_back_with_its_orph
         long(FITS, "FUNCTION fits(uuid) RETURNS bool RETURN false"),
     ],
 )
-def test_no_overload_of_another_role_takes_over_a_restored_call(server, client, keeper, tmp_path, definition, namesake):
+def test_no_overload_of_another_role_takes_over_a_restored_call(server, client, keeper, tmp_path, definition, overload):
     keeper.execute(f"GRANT CREATE ON SCHEMA public TO clerk; CREATE TABLE bait (id uuid); {definition}")
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE bait CASCADE")
     with server.connect("clerk", dbname="shop") as clerk:
-        clerk.execute(f"CREATE {namesake}")
+        clerk.execute(f"CREATE {overload}")
         assert statements_in(restore_from(client, archive, BAIT, "bait").notes) == []
         keeper.execute("INSERT INTO bait VALUES (gen_random_uuid())")
-        clerk.execute(f"DROP {namesake.partition(' RETURNS')[0].partition(' AS')[0]}")  # nothing depends on it
+        clerk.execute(f"DROP {overload.partition(' RETURNS')[0].partition(' AS')[0]}")  # nothing depends on it
 
 
 def test_an_overload_that_appears_during_the_publication_takes_over_no_call(
@@ -493,7 +493,7 @@ def test_tables_that_were_dropped_together_come_back_in_any_order(server, client
 
 
 @pytest.mark.long
-def test_the_namesakes_in_another_cluster_get_nothing(server, client, keeper, tmp_path):
+def test_roles_of_the_same_names_in_another_cluster_get_nothing(server, client, keeper, tmp_path):
     archive = back_up(client, tmp_path / "archive")
     roles = "SELECT oid, rolname FROM pg_roles WHERE rolname IN ('keeper', 'clerk', 'sales') ORDER BY 1"
     with serve_sql(tmp_path / "other", nodes=1, shards=1, replicas=1) as other, other.cluster.client() as stranger:

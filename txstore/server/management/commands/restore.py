@@ -30,7 +30,7 @@ from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import restore
 from txstore.server.backups.targets import Target, TargetFinder
 from txstore.server.backups.terminal import one_line
-from txstore.server.backups.transactions import largest_commits, namesakes
+from txstore.server.backups.transactions import largest_commits, same_named_tables
 from txstore.server.config.data_dir import MANAGE, DataDir
 from txstore.server.management import bulk
 from txstore.server.operations import audit, credentials
@@ -144,7 +144,7 @@ def _nothing_listed(inventory: Inventory, span: Span, table: str) -> str:
     """Says that no commit matches, and what the user may have meant."""
     what = f"a table named {table}" if table else "a table"
     message = f"Its log has no transaction since {time_text(span.after)} that has changed {what}."
-    if table and (names := namesakes(inventory, span, table)):
+    if table and (names := same_named_tables(inventory, span, table)):
         return one_line(f"{message} Did you mean {' or '.join(names)}?")
     return one_line(f"{message} To look further back, give --since.")
 
