@@ -63,14 +63,14 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     NOWAIT raises 55P03 unless all locks are free. SKIP_LOCKED omits locked rows and returns at most `limit` others (-1
     means all); it returns no rows if the fragment's own `locks` are not free.
 
-    If it `peeks`, it returns the free rows without locking them, so that PostgreSQL can first choose among them. A peek
-    that `is_page` returns its rows like any other page of a gathered read.
+    If it `defers_locks`, it returns the free rows without locking them, so that PostgreSQL can first choose among them.
+    Such a read that `is_page` returns its rows like any other page of a gathered read.
     """
 
     mode: LockMode
     wait: WaitPolicy
     keys: int
     limit: int = -1
-    peeks: bool = False
+    defers_locks: bool = False
     is_page: bool = False
     is_key_share: bool = False  # the clause is FOR KEY SHARE, for which `mode` S is stronger than needed

@@ -182,7 +182,9 @@ def test_of_two_workers_that_choose_the_same_free_row_one_chooses_again(simulati
     assert sorted(claimed) == [[[1]], [[2]]]
 
 
-def test_code_joins_the_row_that_it_has_locked_and_not_the_one_that_it_has_peeked_at(simulation: Simulation) -> None:
+def test_code_joins_the_row_that_it_has_locked_and_not_the_one_that_it_has_read_unlocked(
+    simulation: Simulation,
+) -> None:
     body = "SELECT mail FROM orders LEFT JOIN owners ON owners.id = owner WHERE orders.id = 1"
     function = f"CREATE FUNCTION claim() RETURNS text LANGUAGE sql AS '{body} FOR UPDATE OF orders SKIP LOCKED'"
     simulation.until_committed([("schema", [function])])

@@ -347,7 +347,7 @@ class CodeExecutor(ExternalExecutor):
         wanted = self._wanted
         self._wanted = {}
         if any(count > 0 or table not in discovery.peeked for table, count in wanted.items()):
-            discovery.peeks_all = True
+            discovery.offers_all_rows = True
             return True
         peeked = discovery.peeked
         discovery.peeked = {}
@@ -599,7 +599,7 @@ class CodeExecutor(ExternalExecutor):
     async def _read_plan(self, number: int, by_scan: dict[int, Fetched]) -> ReadPlan:
         """Plans the read of the scan with this `number`, given the rows of earlier scans."""
         locate = self._locate(number, by_scan)
-        locate.limit += SPARE_ROWS if locate.limit and locate.context.peeks else 0
+        locate.limit += SPARE_ROWS if locate.limit and locate.context.defers_locks else 0
         plan: ReadPlan = await self._reads.compute(locate)
         return plan
 
@@ -658,7 +658,7 @@ class CodeExecutor(ExternalExecutor):
             of_table = [
                 fetched
                 for number, fetched in by_plan.items()
-                if tables[number] == table and not plans[number].context.peeks
+                if tables[number] == table and not plans[number].context.defers_locks
             ]
             await self._keep(table, [packed for fetched in of_table for packed in fetched.packed])
         self._require_locks_of(plans)
@@ -715,7 +715,7 @@ class CodeExecutor(ExternalExecutor):
 
 def _without_locks(plan: ReadPlan) -> ReadPlan:
     """Returns the read plan for a snapshot. One that peeks takes no locks anyway."""
-    if plan.context.peeks:
+    if plan.context.defers_locks:
         return plan
     fallback = None if plan.fallback is None else _without_locks(plan.fallback)
     return replace(plan, context=replace(plan.context, at_snapshot=True), fallback=fallback)

@@ -380,7 +380,7 @@ class GatherExecutor:
             self._context.max_rows,
             row_mode=scan.row_mode,
         )
-        if self._reads.searches is not None and not context.peeks:
+        if self._reads.searches is not None and not context.defers_locks:
             context = msgspec.structs.replace(self._context, at_snapshot=True)
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
         if scan.first_by is not None:

@@ -351,7 +351,7 @@ class ShardReads:
     async def _truncate(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
         counts = [batch.row_count for batch in batches]
-        counts = [sum(counts)] if plan.context.peeks else counts
+        counts = [sum(counts)] if plan.context.defers_locks else counts
         fetched = Fetched(batches, any(0 < plan.limit <= count for count in counts))
         if not plan.order or not (fetched.is_truncated or 0 < plan.limit < sum(batch.row_count for batch in batches)):
             return fetched

@@ -106,7 +106,7 @@ class Discovery(msgspec.Struct, array_like=True):
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     peeked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
     probed: set[str] = set()  # see nested_privileges.py
-    peeks_all: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
+    offers_all_rows: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
     reads_whole_tables: bool = False  # too many runs have found new rows, so scans ignore their conditions
     is_replayed: bool = False  # the last run has changed the schema
     has_run_ddl: bool = False  # any run has changed it, so `_begin_sql` adds no CHECKs, which DDL would notice
@@ -663,7 +663,7 @@ class _Dependencies:
         planner.closed = self._closed_tables([statement for statement, _ in statements])
         versions = self._versions()
         planner.known = set(discovery.known)
-        planner.peeks_all = discovery.peeks_all
+        planner.offers_all_rows = discovery.offers_all_rows
         if versions is None:
             planner.versions = None
         else:

@@ -72,10 +72,10 @@ class NestedPlanner(GatherPlanner):
     It extends a copy of `plan` by the tables that the statements use; the earlier tables keep their positions. It
     leaves out the scans whose hashes are `known`, because these have already been read. `operations` maps the position
     of each written table to the ways in which it is written, such as INSERT. `sampled` has the sequences whose states
-    are read. With `peeks_all`, a LIMIT does not restrict the rows that SKIP LOCKED may choose from.
+    are read. With `offers_all_rows`, a LIMIT does not restrict the rows that SKIP LOCKED may choose from.
 
-    The caller sets `known`, `versions` and `peeks_all` first. Afterwards, `has_upserts` says whether a statement has ON
-    CONFLICT, and `joins_written_rows` whether a join takes its values from a table that the run writes.
+    The caller sets `known`, `versions` and `offers_all_rows` first. Afterwards, `has_upserts` says whether a statement
+    has ON CONFLICT, and `joins_written_rows` whether a join takes its values from a table that the run writes.
     `readings_before` has the `Execution.clock_readings` of each scan.
 
     The caller may also name `closed` tables (nodes/postgres/routines/withholding.py). These are read whole, or by a
@@ -89,7 +89,7 @@ class NestedPlanner(GatherPlanner):
         self._positions = {stored.table.name: position for position, stored in enumerate(plan.tables)}
         self.known: set[bytes] = set()
         self.versions: dict[int, list[Row]] | None = None  # by table, the rows that the run has written, if known
-        self.peeks_all = self.has_upserts = self.joins_written_rows = False
+        self.offers_all_rows = self.has_upserts = self.joins_written_rows = False
         self.operations: dict[int, set[str]] = {}
         self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
@@ -362,7 +362,7 @@ class NestedPlanner(GatherPlanner):
                 for other_scan in [candidate for candidate in collector.scans if candidate.table == scan.table]:
                     # Upgrading a shared lock would deadlock with the next client that takes work from this table.
                     other_scan.writes = other_scan.writes or scan.writes
-        if not self.peeks_all and (top_n := collector.top_n_skip_locked(nodes)):
+        if not self.offers_all_rows and (top_n := collector.top_n_skip_locked(nodes)):
             _take_first(collector.scans[top_n.scan], top_n)
 
 

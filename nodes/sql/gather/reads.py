@@ -49,7 +49,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     shards: ShardMap
     writes: bool = False
     wait: WaitPolicy = WaitPolicy.WAIT
-    peeks: bool = False  # see `RowLocks`
+    defers_locks: bool = False  # see `RowLocks`
     max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
     row_mode: LockMode = LockMode.NONE  # KS or NX, if a row needs less than S or X
     at_snapshot: bool = False  # a statement that locks other rows reads these without locks
@@ -331,7 +331,9 @@ class _Search:
             self._limits = [row_filter.limit or -1, 0]
             is_page = row_filter.after is not None  # its limit also counts the rows that are skipped
             wanted = -1 if is_page else row_filter.limit or -1
-            self._row_locks = RowLocks(context.mode, WaitPolicy.SKIP_LOCKED, len(names), wanted, context.peeks, is_page)
+            self._row_locks = RowLocks(
+                context.mode, WaitPolicy.SKIP_LOCKED, len(names), wanted, context.defers_locks, is_page
+            )
         else:
             pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
             last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")

@@ -14,7 +14,7 @@ No lock protects the rows while a worker searches them for SKIP LOCKED. So every
 for writing during the search is skipped, as if it were still locked.
 
 *Invariant*: each returned row is the last committed version or this transaction's own. It is locked, unless the
-fragment only peeks at the free rows (nodes/gateway/execution/gathering.py).
+fragment only reads the free rows, and defers their locks (nodes/gateway/execution/gathering.py).
 *Left out*: rows that the plan locks by their full keys, which work as in any other statement.
 """
 
@@ -211,12 +211,15 @@ class RowLocker:
             if row_locks.wait == WaitPolicy.WAIT:
                 blocking += required
             elif (
-                required and _skips(fragment) and not row_locks.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
+                required
+                and _skips(fragment)
+                and not row_locks.defers_locks
+                and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
             ):
                 # The first lock of each row is the intention lock on its table (`_locks_for`).
                 # Locking that whole table bounds the memory.
                 blocking.append((required[0][0], COARSE[MODES[row_locks.mode]]))
-            elif not row_locks.peeks and not self._try_lock(active, self._escalated(active, required)):
+            elif not row_locks.defers_locks and not self._try_lock(active, self._escalated(active, required)):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             evaluation.rows[index] = ShardRows([row[: -row_locks.keys] for row in returned], len(returned))
         return evaluation, blocking
@@ -225,7 +228,7 @@ class RowLocker:
         """Returns an error if the `required` rows have changed since the fragment's snapshot. SKIP LOCKED has no
         planned locks by which the end of the step could check its rows.
         """
-        if not fragment.unchanged_since or fragment.rows is None or fragment.rows.peeks:
+        if not fragment.unchanged_since or fragment.rows is None or fragment.rows.defers_locks:
             return None
         rows = [resource for resource, mode in required if mode not in (Mode.IS, Mode.IX)]
         return snapshot_isolation.check_locked(self._state, active, fragment, rows)
