@@ -42,7 +42,7 @@ from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
 from nodes.sql.values.text_format import is_small_number, reader
 from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
-from txstore.protocol.requests import Description, Params, Value
+from txstore.protocol.requests import Description, Params, TimeSettings, Value
 
 MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks a shorter key prefix, or the whole table, instead
 MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, where a short text can name many keys
@@ -76,9 +76,9 @@ class ParameterEncoder:
 
     __slots__ = ("encoders", "has_bytes", "names", "readers")
 
-    def __init__(self, parameters: Sequence[str], names: list[str] | None, zone: str) -> None:
+    def __init__(self, parameters: Sequence[str], names: list[str] | None, times: TimeSettings) -> None:
         self.encoders: list[Callable[[Value], Value]] = [types.encoder(name) for name in parameters]
-        self.readers: list[Callable[[Value], Value]] = [reader(name, zone) for name in parameters]
+        self.readers: list[Callable[[Value], Value]] = [reader(name, times) for name in parameters]
         self.names = names
         self.has_bytes = BYTEA in parameters
 
@@ -479,7 +479,7 @@ class Binder:
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.valid_version = -1  # the catalog version for which the plan was last found valid
-        self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times.zone)
+        self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times)
         # A parameter of a type that the engine does not know may be an array, whose elements the gateway must count.
         self.has_lists = any(type_name not in types.NATIVE.values() for type_name in plan.parameters)
         self._merge = MergePlan(

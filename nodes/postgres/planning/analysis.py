@@ -149,7 +149,14 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
     # needs.
     if stmt.kind == TextKind.DDL and (creation := read_creation(stmt)).parameter_count:
         source = _analyse(database, creation.query, ParameterStyle.NUMBERED, False, now_us)
-        return Plan(PlanKind.DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
+        return Plan(
+            PlanKind.DDL,
+            normalized(sql),
+            source.parameters,
+            times=source.times,
+            type_ids=source.type_ids,
+            is_reusable=False,
+        )
     if stmt.kind == TextKind.LOCK_TABLE:
         return _plan_lock(database, stmt.sql)
     if stmt.kind == TextKind.DDL:
@@ -485,8 +492,10 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     Raises PostgreSQL's error, TooLarge if the tree is too large, or NotSupported.
     """
     connection = database.connection
-    connection.send(_PRINTING.format(enter_sql(database, database.names.times), "", "rewritten"))
+    # `send` would skip the error for a locale or a text search configuration that this node lacks.
+    enter = connection.run if database.context.settings else connection.send
     try:
+        enter(_PRINTING.format(enter_sql(database, database.names.times), "", "rewritten"))
         described = connection.describe(sql)
         printed = connection.trees[-1]
     finally:

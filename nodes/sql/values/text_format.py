@@ -1,7 +1,7 @@
 """Converts between the engine's values and the texts of PostgreSQL's protocol, in which SQL sessions send parameters
 and get results (`Statement.as_text`).
 
-*Left out*: parameters for dates and times in other formats than ISO 8601.
+*Left out*: parameters for dates and times with words, such as the names of months or zones.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from nodes.sql import schema
 from nodes.sql.values import arrays, binaries, datetimes, doubles, semantics, types
 from nodes.sql.values.types import Converter
 from txstore.errors import BadRequest, NotSupported
-from txstore.protocol.requests import Value
+from txstore.protocol.requests import TimeSettings, Value
 
 _CLOCK = r"(?P<time>\d\d:\d\d(?::\d\d(?:\.\d++)?)?)"
 _ZONE = r" ?(?P<zone>[Zz]|[+-]\d\d(?::?\d\d)?(?P<seconds>(?<=:\d\d):[0-5]\d)?)?"
@@ -23,15 +23,33 @@ _DATETIME = re.compile(
     rf"(?P<year>\d{{4,5}})-(?P<month>\d\d?)-(?P<day>\d\d?)(?:[Tt ]{_CLOCK})?{_ZONE}(?P<era>(?: BC)?)", re.ASCII
 )
 _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
+_NUMERIC_DATE = re.compile(r"(\d{1,5})([-./])(\d\d?)\2(\d{1,5})( .*|[Tt].*|)", re.ASCII)
+_FIRST_SHORT_YEAR = 1970  # a year with one or two digits lies in the century that begins here
 
 
-def _read_datetime(type: str, zone: str, text: str) -> Value:
-    """Reads a DATE, a TIMESTAMP or a TIMESTAMPTZ as microseconds. `zone` serves a text without an offset, and is "" for
-    UTC.
+def _with_iso_date(text: str, date_style: str) -> str:
+    """Rewrites a date such as 03.04.2026 at the start of the text, as PostgreSQL reads it under the DateStyle."""
+    match = _NUMERIC_DATE.fullmatch(text)
+    if match is None:
+        return text
+    first, _, second, third, rest = match.groups()
+    if len(first) > 2 or date_style.endswith("YMD"):
+        year, month, day = first, second, third
+    elif date_style.endswith("DMY"):
+        year, month, day = third, second, first
+    else:
+        year, month, day = third, first, second
+    if len(year) <= 2 and not rest.endswith("BC"):
+        year = str(_FIRST_SHORT_YEAR + (int(year) - _FIRST_SHORT_YEAR) % 100)
+    return f"{year:0>4}-{month}-{day}{rest}"
 
-    As in PostgreSQL, a type ignores the parts that it lacks.
+
+def _read_datetime(type: str, times: TimeSettings, text: str) -> Value:
+    """Reads a DATE, a TIMESTAMP or a TIMESTAMPTZ as microseconds. As in PostgreSQL, a type ignores the parts that it
+    lacks.
     """
-    match = _DATETIME.fullmatch(text.strip(semantics.SPACES))
+    stripped = text.strip(semantics.SPACES)
+    match = _DATETIME.fullmatch(stripped) or _DATETIME.fullmatch(_with_iso_date(stripped, times.date_style))
     if match is None:
         return datetimes.text_to_timestamptz(text)  # this knows infinity, and raises the error for everything else
     _read_time(match["time"] or "00:00")  # even a part that is ignored must be valid
@@ -43,7 +61,8 @@ def _read_datetime(type: str, zone: str, text: str) -> Value:
     # `text_to_timestamptz` takes no seconds in an offset, so they are applied here.
     if offset_seconds:
         return datetimes.shifted(micros, -int(offset[0] + offset_seconds[1:]) * 1_000_000)
-    return datetimes.from_local(micros, zone) if zone and not offset else micros
+    is_local = type == schema.TIMESTAMPTZ and times.zone != "" and not offset
+    return datetimes.from_local(micros, times.zone) if is_local else micros
 
 
 def _read_time(text: str) -> Value:
@@ -57,7 +76,7 @@ def _read_time(text: str) -> Value:
     return micros
 
 
-def _read_array(element: str, zone: str, text: str) -> Value:
+def _read_array(element: str, times: TimeSettings, text: str) -> Value:
     """Returns an array as a list if it is simple, so that a search can use its elements.
 
     Any other stays a text, which PostgreSQL reads.
@@ -65,13 +84,12 @@ def _read_array(element: str, zone: str, text: str) -> Value:
     is_known = element in types.NATIVE.values() or element in types.NORMALIZED_ARRAYS.values()
     if is_known and arrays.is_plain(text):
         with suppress(BadRequest):
-            return arrays.parse(text, reader(element, zone))
+            return arrays.parse(text, reader(element, times))
     return text
 
 
 _READERS: dict[str, Converter] = {
     **{name: types.encoder(name) for name in (*types.INTEGERS, schema.NUMERIC, schema.UUID)},
-    **{name: partial(_read_datetime, name, "") for name in (schema.DATE, schema.TIMESTAMP)},
     schema.TIME: _read_time,
     schema.BOOLEAN: lambda text: bool(semantics.text_to_boolean(text)),
     schema.BYTEA: binaries.text_to_bytes,
@@ -88,11 +106,11 @@ def is_small_number(text: str) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def reader(type: str, zone: str) -> Converter:
+def reader(type: str, times: TimeSettings) -> Converter:
     """Returns the function that converts a parameter or NULL to the engine's form, or raises BadRequest."""
-    read = partial(_read_array, type[:-2], zone) if type.endswith("[]") else _READERS.get(type, str)
-    if type == schema.TIMESTAMPTZ:
-        read = partial(_read_datetime, type, zone)
+    read = partial(_read_array, type[:-2], times) if type.endswith("[]") else _READERS.get(type, str)
+    if type in types.DATETIMES:
+        read = partial(_read_datetime, type, times)
 
     takes_nine_digits = type in (schema.INT, schema.BIGINT)
 

@@ -24,13 +24,14 @@ from txstore.errors import NotSupported, StoreError
 from txstore.protocol import temporary
 from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
 from txstore.protocol.relay import EditRoles
-from txstore.protocol.requests import Column
+from txstore.protocol.requests import LOCALE_SETTINGS, Column
 
 # This returns those of the tables in the JSON array $1 on which the user has no privilege that allows a lock.
 _FIND_DENIED = commands.split(
     "SELECT t FROM json_array_elements_text($1::text::json) t"
     " WHERE NOT has_table_privilege(pg_catalog.regclass(t), 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, MAINTAIN')"
 )[0]
+_READ_SETTING = commands.split("SELECT pg_catalog.current_setting($1)")[0]
 _ALL_SETTINGS = commands.split(
     "SELECT name, pg_catalog.current_setting(name) AS setting, short_desc AS description FROM pg_catalog.pg_settings"
     ' ORDER BY pg_catalog.lower(name COLLATE "C")'
@@ -198,6 +199,8 @@ async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
     session.set(name, value, is_local)
     if name == "role" and value is not None:  # an error undoes the setting
         await session.check_role()
+    elif name in LOCALE_SETTINGS and value is not None:
+        await session.runner.evaluate(_READ_SETTING, [name])  # this fails if the host lacks the locale
     return ResultSet("SET")
 
 

@@ -103,6 +103,38 @@ def test_times_are_read_and_shown_in_the_sessions_style(connection, database: st
         assert responses(connection) == responses(reference)
 
 
+@pytest.mark.parametrize("order", ["DMY", "MDY", "YMD"])
+def test_a_date_in_a_parameter_follows_the_style(connection, database: str, order: str) -> None:
+    dates = ["03.04.2026", "3/4/26", "03-04-05", "1.2.69", "70.01.02", "1/2/70", "13/04/2026", "2026/4/3", "1.2.345"]
+    texts = [*dates, "31.02.2026", "1.2.00", "1.2.0000", "1.2.03 BC", " 03.04.2026 23:30 ", "3/4/26 23:30:15.5-02"]
+
+    def responses(connection: psycopg.Connection[Any]) -> list[Any]:
+        connection.execute(f"SET DateStyle = 'ISO, {order}'; SET timezone = 'Europe/Berlin'")
+        found = []
+        for text in texts:
+            try:
+                sql = "SELECT concat_ws(', ', %s::date, %s::timestamp, %s::timestamptz, %s::date[])"
+                found.append(connection.execute(sql, [text, text, text, f'{{"{text}"}}']).fetchone())
+            except psycopg.DataError, psycopg.NotSupportedError:
+                found.append(f"{text} is refused")
+        connection.execute("CREATE TEMP TABLE kept AS SELECT %s::timestamptz AS at", ["03.04.05"])
+        return [*found, connection.execute("SELECT at::text FROM kept").fetchone()]
+
+    with psycopg.connect(database, autocommit=True) as reference:
+        expected = responses(reference)
+    # The store has no years before Christ.
+    expected[texts.index("1.2.03 BC")] = "1.2.03 BC is refused"
+    assert responses(connection) == expected
+
+
+def test_a_missing_locale_is_refused_when_it_is_set(connection: psycopg.Connection[Any]) -> None:
+    with pytest.raises(psycopg.errors.InvalidParameterValue, match="lc_time"):
+        connection.execute("SET lc_time = 'xx_XX.UTF-8'")
+    connection.execute("SET lc_numeric = 'C.UTF-8'")
+    shown = "SELECT current_setting('lc_time'), current_setting('lc_numeric')"
+    assert connection.execute(shown).fetchone() == ("C", "C.UTF-8")
+
+
 def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[Any]) -> None:
     connection.execute("CREATE TABLE jobs (id int PRIMARY KEY, day date)")
     connection.execute("INSERT INTO jobs VALUES (1, '2024-03-04'); SET DateStyle = 'SQL, DMY'")
@@ -110,7 +142,7 @@ def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[An
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="RESET DateStyle"):
         connection.execute("UPDATE jobs SET day = day + 1 RETURNING day", binary=True)
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="ISO 8601"):
-        connection.execute("UPDATE jobs SET day = %s", ["05/03/2024"])
+        connection.execute("UPDATE jobs SET day = %s", ["5 March 2024"])
     assert connection.execute("SELECT id FROM jobs WHERE day = '4/3/2024' FOR UPDATE SKIP LOCKED").fetchall() == [(1,)]
 
 
