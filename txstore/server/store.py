@@ -75,12 +75,23 @@ def servers() -> list[str]:
     return [url for host in settings.DATA_DIR.hosts() for url in (host.web_url, host.sql_url)] or list(settings.SERVERS)
 
 
-def operator_client() -> Cluster:
-    """Returns a new operator's client, which the caller must close. Raises Unavailable without the credential."""
+def addresses_by_host() -> dict[str, list[str]]:
+    """Returns the `host:port` of the nodes on each host."""
+    by_host: dict[str, list[str]] = {}
+    for address in settings.DATA_DIR.node_addresses():
+        by_host.setdefault(address.rpartition(":")[0], []).append(address)
+    return by_host
+
+
+def operator_client(local_node: str = "") -> Cluster:
+    """Returns a new operator's client, which the caller must close. Raises Unavailable without the credential.
+
+    `local_node` is as for `Cluster.connect`.
+    """
     data_dir = settings.DATA_DIR
     try:
         addresses = ",".join(data_dir.node_addresses())
-        return Cluster.connect(addresses, secret=data_dir.operator_secret_file)
+        return Cluster.connect(addresses, secret=data_dir.operator_secret_file, local_node=local_node)
     except (DataDirError, OSError, ValueError) as error:
         raise Unavailable(f"this program cannot connect as an operator, so nothing was done: {error}") from error
 

@@ -18,8 +18,10 @@ from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.support import postgres
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
+from tests.support.waiting import eventually
 from txstore.protocol.requests import LOCALE_SETTINGS, Statement, StatementContext
 from txstore.server.moving.access import submit
+from txstore.server.moving.record import Phase, Progress
 from txstore.server.moving.source import settings
 from txstore.server.moving.source.address import Source
 
@@ -78,7 +80,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
 @pytest.fixture(scope="module")
 def admin() -> Iterator[Connection]:
     with ExitStack() as stack:
-        source = postgres.PostgresServer("wal_level=logical", "fsync=off")
+        source = postgres.PostgresServer("wal_level=logical", "fsync=off", "app.argument=given")
         stack.callback(source.end)
         with (source.directory / "data" / "postgresql.conf").open("a") as file:
             file.write(GERMAN_SERVER)
@@ -138,7 +140,9 @@ def test_the_application_gets_the_sources_answers(
     with shop(tmp_path, server, admin, options) as move:
         for name in ("lc_numeric", "lc_time") if "LATIN1" in options else LOCALE_SETTINGS:  # LATIN1 has no euro sign
             admin.execute(f"ALTER DATABASE {move.database} SET {name} = '{locale}'")
-        move.follow()
+        mover = move.start("start", move.address, "--yes", *(["--convert-encoding"] if "LATIN1" in options else []))
+        eventually(lambda: move.phase == Phase.FOLLOWING and move.record.read(Progress).is_alive, mover.output)
+        assert "may not read the server's files" in mover.output()
         at_source, in_store = addresses(move, server)
         expected = answers(at_source, *QUERIES, "SHOW client_encoding")
         move.run("cutover", "--yes")
@@ -175,14 +179,13 @@ def test_start_refuses_what_the_store_cannot_match(tmp_path: Path, server: SqlSe
             ALTER ROLE mover IN DATABASE {move.database} SET timezone = 'Asia/Tokyo';
             UPDATE pg_db_role_setting SET setconfig = setconfig || '{{lc_monetary=xx_XX.UTF-8}}' WHERE setrole = 0
                 AND setdatabase = (SELECT oid FROM pg_database WHERE datname = current_database());
-            ALTER TABLE shop.people ADD price money;
-            CREATE RULE kept AS ON DELETE TO notes DO INSTEAD NOTHING""")
+            ALTER TABLE shop.people ADD price money""")
 
         *obstacles, verdict = move.run("start", move.address, "--yes", status=1).splitlines()
 
         expected = [
             "hide the server's: timezone.", "SET transform_null_equals TO 'off'", "ALTER ROLE app SET bytea_output",
-            "column price of shop.people", "lacks the locale xx_XX.UTF-8", "rule public.notes kept",
+            "column price of shop.people", "lacks the locale xx_XX.UTF-8",
         ]  # fmt: skip
         assert [text in line for text, line in zip(expected, obstacles, strict=True)] == [True] * len(expected)
         assert "cannot start" in verdict
@@ -192,12 +195,41 @@ def test_start_refuses_what_the_store_cannot_match(tmp_path: Path, server: SqlSe
 
 
 @pytest.mark.long
+def test_the_mover_names_a_refused_object_with_its_remedy(tmp_path: Path, server: SqlServer, admin: Connection) -> None:
+    with shop(tmp_path, server, admin) as move:
+        move.source.execute("CREATE RULE kept AS ON DELETE TO notes DO INSTEAD NOTHING")
+
+        output = move.run("start", move.address, "--yes", status=1)
+
+        assert "rule public.notes kept" in output
+        assert "Replace the rule with a trigger" in output
+        move.run("abandon", "--yes")
+        assert move.at_source("SELECT pubname FROM pg_publication") == []
+
+
+@pytest.mark.long
+def test_a_columns_collation_must_sort_alike(tmp_path: Path, server: SqlServer, admin: Connection) -> None:
+    with shop(tmp_path, server, admin) as move:
+        # This collation sorts as it would under another version of the source's libraries.
+        move.source.execute("""
+            ALTER COLLATION pg_catalog."de-x-icu" RENAME TO replaced;
+            ALTER COLLATION pg_catalog."sv-x-icu" RENAME TO "de-x-icu";
+            ALTER TABLE shop.people ADD town text COLLATE "de-x-icu", ADD street text COLLATE "fr-x-icu" """)
+
+        obstacle, _ = move.run("start", move.address, "--yes", status=1).splitlines()
+
+        assert "Under the collation de-x-icu" in obstacle
+        assert "would order texts" in obstacle
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("encoding", "obstacle"),
     [
         ("SQL_ASCII", "where the store has characters"),
         ("EUC_JP", "SET client_encoding TO 'UTF8'"),
         ("LATIN1", "depend on their bytes: index public.hashed"),
+        ("LATIN2", "pass --convert-encoding"),
         ("WIN1252", "order texts"),  # its euro sign comes before the letters with accents
     ],
 )
@@ -218,6 +250,7 @@ def test_only_the_servers_files_show_a_custom_setting_that_no_object_reads(admin
         assert conn.execute("SHOW timezone").fetchall() == [("UTC",)]
 
     assert behavior.effective()["app.unread"] == "kept"
+    assert behavior.effective()["app.argument"] == "given"
     assert behavior.effective("app")["search_path"] == "obsolete"
     assert "app.tier" not in behavior.effective()
 

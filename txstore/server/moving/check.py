@@ -8,7 +8,7 @@ has a fixed name, and the next check drops what a killed one has left. The check
 from __future__ import annotations
 
 import textwrap
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -16,21 +16,22 @@ from dataclasses import dataclass, field
 from monitoring.pages.charts import format_age, format_bytes
 from txstore.client import Cluster
 from txstore.errors import LockLost, StoreError
-from txstore.protocol.database_commands import setting_clause
 from txstore.protocol.namespaces import BUILT_IN
-from txstore.protocol.requests import LOCALE_SETTINGS, DatabaseInfo, Statement, writes_dollars
+from txstore.protocol.requests import LOCALE_SETTINGS, DatabaseInfo, Statement, StatementContext, writes_dollars
 from txstore.protocol.roles import NAME_BYTES
+from txstore.server import store
 from txstore.server.moving import record
-from txstore.server.moving.access import TIMEOUT_S, find_database, submit
+from txstore.server.moving.access import find_database, submit
 from txstore.server.moving.errors import MoveError
 from txstore.server.moving.findings import Finding, listed
 from txstore.server.moving.queries import QueryTrial
-from txstore.server.moving.schema import Outcome, SchemaBuilder, is_refusal, read_plans
+from txstore.server.moving.schema import SchemaBuilder, is_refusal, read_plans
 from txstore.server.moving.settings import SettingsPlan
 from txstore.server.moving.source import catalog, obstacles
 from txstore.server.moving.source import settings as source_settings
 from txstore.server.moving.source.address import Connection, Source, source_errors
-from txstore.server.moving.source.dump import DumpedObject, dump_schema
+from txstore.server.moving.source.dump import dump_schema
+from txstore.server.moving.source.settings import SortSample
 
 SCRATCH_DATABASE = "txstore_move_check"
 OTHER_CHECK_WAIT_S = 600.0
@@ -53,13 +54,6 @@ _ISOLATION = Finding(
     " at any level when a node fails. A statement has one minute unless statement_timeout is set.",
     "Let the application run such a transaction again (docs/reference/isolation.md, docs/how-to/connecting.md).",
 )
-_REMEDIES = {  # by pg_dump's kinds
-    "EXTENSION": "Do without it, and run DROP EXTENSION at the source. docs/reference/sql.md lists the extensions.",
-    "RULE": "Replace the rule with a trigger.",
-    "EVENT TRIGGER": "Run DROP EVENT TRIGGER at the source.",
-    "SEQUENCE": "Change it with ALTER SEQUENCE at the source, for example to NO CYCLE.",
-    "COLLATION": "Use a collation of ICU instead, or install its locale on all hosts of the store.",
-}
 _LOCALE_REMEDY = (
     "Install the locale on all hosts of the store, as with `localedef -i de_DE -f UTF-8 de_DE.UTF-8`, and restart the"
     " nodes."
@@ -68,7 +62,6 @@ _LIBRARY_REMEDY = (
     "Give the source and the store's hosts the same version of the C library or of ICU. Or restore the source into a"
     " database with UTF8 and the collation that you want, and move that."
 )
-_GENERAL_REMEDY = "Change or drop that at the source. docs/reference/unsupported.md says what works instead."
 
 
 @dataclass
@@ -130,11 +123,14 @@ def check(
     database: str,
     show: Callable[[str], None],
     mapped: dict[str, str] | None = None,
-    reads_rows: bool = True,
+    *,
+    converts_encoding: bool = False,
+    is_thorough: bool = True,
 ) -> CheckReport:
     """Checks a move into `database`. `show` gets a few words whenever the check advances.
 
-    `mapped` is as for `RolePlan`. Only if it `reads_rows` does it count those that the store cannot hold.
+    `mapped` is as for `RolePlan`. Unless it `is_thorough`, the check finds only the obstacles that would change results
+    silently or end the move. It then leaves out the schema and the rows, which the mover judges as it copies them.
     """
     report = CheckReport()
     with source.connect() as conn:
@@ -143,15 +139,19 @@ def check(
         report.obstacles += _name_obstacles(cluster, database) + obstacles.catalog_obstacles(conn)
         if not obstacles.is_supported_version(conn):
             return report
+        report.obstacles += [] if converts_encoding else obstacles.encoding_obstacles(conn)
         role_plan, settings = read_plans(conn, database, mapped)
         report.obstacles += role_plan.obstacles() + settings.obstacles() + _money_obstacles(conn, settings)
-        report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn), *role_plan.notes()]
-        report.differences += settings.notes()
-        object_count = _try_in_store(cluster, source, conn, role_plan.admin, settings, report, show)
-        if reads_rows:
+        object_count = 0
+        with _scratch_lock(cluster, show):
+            report.obstacles += _try_locales(cluster, conn, settings)
+            if is_thorough:
+                object_count = _try_schema(cluster, source, conn, role_plan.admin, report, show)
+        if is_thorough:
             unfit_values, unread_tables = obstacles.value_findings(conn, catalog.list_tables(conn), show)
             report.obstacles += unfit_values
-            report.differences += unread_tables
+            report.differences += [*obstacles.differences(conn), _ISOLATION, *_identity_notes(conn)]
+            report.differences += role_plan.notes() + settings.notes() + unread_tables
         report.estimate = _estimate_copy(conn, object_count)
     _estimate_disks(cluster, report)
     return report
@@ -179,16 +179,10 @@ def _identity_notes(conn: Connection) -> list[Finding]:
     return [Finding(problem, remedy)] if tables else []
 
 
-def _try_in_store(
-    cluster: Cluster,
-    source: Source,
-    conn: Connection,
-    admin: str,
-    settings: SettingsPlan,
-    report: CheckReport,
-    show: Callable[[str], None],
+def _try_schema(
+    cluster: Cluster, source: Source, conn: Connection, admin: str, report: CheckReport, show: Callable[[str], None]
 ) -> int:
-    """Tries the locales, the schema and the queries, and reports the findings. Returns the number of objects."""
+    """Tries the schema and the queries in the scratch database, and reports that. Returns the number of objects."""
     show("reading the source's schema")
     try:
         objects = dump_schema(source)
@@ -198,14 +192,12 @@ def _try_in_store(
         # Missing rights are the usual cause, and the report has them already.
         report.facts.append(f"The schema and the queries were not tried, because {error}.")
         return 0
-    with _scratch_lock(cluster, show):
-        report.obstacles += _try_locales(cluster, conn, settings)
-        scratch = _private_scratch(cluster)
-        outcome = SchemaBuilder(cluster, scratch, lambda _: admin, show).build(objects)
-        missing = [obj for obj, _ in outcome.refused] + outcome.dependent
-        queries = QueryTrial(cluster, conn, scratch.name, objects, missing)
-        queries.run(show)
-    report.obstacles += _schema_obstacles(outcome) + queries.obstacles
+    scratch = _private_scratch(cluster)
+    outcome = SchemaBuilder(cluster, scratch, lambda _: admin, show).build(objects)
+    missing = [obj for obj, _ in outcome.refused] + outcome.dependent
+    queries = QueryTrial(cluster, conn, scratch.name, objects, missing)
+    queries.run(show)
+    report.obstacles += outcome.obstacles() + queries.obstacles
     report.differences += outcome.notes() + queries.notes
     created = len(objects) - len(missing) - len(outcome.left_out)
     report.facts += [f"The store has accepted {created:,} of the schema's {len(objects):,} objects.", queries.summary]
@@ -240,35 +232,50 @@ def _scratch_lock(cluster: Cluster, show: Callable[[str], None]) -> Iterator[Non
 
 
 def _try_locales(cluster: Cluster, conn: Connection, settings: SettingsPlan) -> list[Finding]:
-    """Creates the scratch database, with the source's locale if the store has it. Returns what the store lacks."""
+    """Creates the scratch database, with the source's locale if the store has it. Returns what any host lacks."""
     findings = []
     creation = f"CREATE DATABASE {SCRATCH_DATABASE}"
-    if error := _refusal(cluster, f"{creation} {settings.options}"):
+    try:
+        submit(cluster, [Statement(f"{creation} {settings.options}")])
+        samples = source_settings.sort_samples(conn)
+    except StoreError as error:
+        if not is_refusal(error):
+            raise
         findings.append(Finding(f"The store cannot have the source's collation: {error}.", _LOCALE_REMEDY))
         submit(cluster, [Statement(f"{creation} TEMPLATE template0")])
-    else:
-        query, theirs = source_settings.sort_sample(conn)
-        ((ours,),) = cluster.in_database(SCRATCH_DATABASE).stream(query, timeout=TIMEOUT_S)
-        if ours != theirs:
-            problem = (
-                f"The store's libraries order texts or change their case as in {ours}, and the source's as in {theirs}."
-            )
-            findings.append(Finding(problem, _LIBRARY_REMEDY))
+        samples = []
     locales = {value: name for _, name, value in settings.assignments() if name in LOCALE_SETTINGS}
-    for value, name in locales.items():
-        if _refusal(cluster, f"ALTER DATABASE {SCRATCH_DATABASE} {setting_clause(name, value)}"):
-            findings.append(Finding(f"The store lacks the locale {value}, which {name} names.", _LOCALE_REMEDY))
+    for host, addresses in store.addresses_by_host().items():
+        with store.operator_client(local_node=",".join(addresses)) as client:
+            findings += _try_host(client, host, samples, locales)
     return findings
 
 
-def _refusal(cluster: Cluster, sql: str) -> StoreError | None:
+def _try_host(client: Cluster, host: str, samples: list[SortSample], locales: dict[str, str]) -> Iterator[Finding]:
+    """Yields what the client's nodes lack. `locales` has the name of a setting for each locale."""
+    for sample in samples:
+        ours = _answer(client, sample.query)
+        subject = f"Under the collation {sample.collation}, the host {host}"
+        if isinstance(ours, StoreError):
+            yield Finding(f"{subject} cannot sort texts: {ours}.", _LOCALE_REMEDY)
+        elif ours != sample.result:
+            problem = f"{subject} would order texts or change their case as in {ours}, and not as in {sample.result}."
+            yield Finding(problem, _LIBRARY_REMEDY)
+    for locale, name in locales.items():
+        if isinstance(_answer(client, f"SELECT current_setting('{name}')", ((name, locale),)), StoreError):
+            yield Finding(f"The host {host} lacks the locale {locale}, which {name} names.", _LOCALE_REMEDY)
+
+
+def _answer(client: Cluster, query: str, settings: tuple[tuple[str, str], ...] = ()) -> str | StoreError:
+    """Returns the only value of a query in the scratch database, or the store's refusal."""
+    context = StatementContext(database=SCRATCH_DATABASE, settings=settings)
     try:
-        submit(cluster, [Statement(sql)])
+        (result,) = submit(client, [Statement(query, context=context)])
     except StoreError as error:
         if not is_refusal(error):
             raise
         return error
-    return None
+    return str(result.rows[0][0])
 
 
 def _private_scratch(cluster: Cluster) -> DatabaseInfo:
@@ -278,25 +285,6 @@ def _private_scratch(cluster: Cluster) -> DatabaseInfo:
     if scratch is None:
         raise MoveError(f"somebody has dropped the database {SCRATCH_DATABASE}: check again")
     return scratch
-
-
-def _schema_obstacles(outcome: Outcome) -> list[Finding]:
-    """Returns one obstacle for all objects that the store refuses for the same reason."""
-    by_reason: dict[tuple[str, str], list[DumpedObject]] = defaultdict(list)
-    for obj, error in outcome.refused:
-        if not _is_catalog_obstacle(obj):
-            by_reason[str(error), _REMEDIES.get(obj.kind, _GENERAL_REMEDY)].append(obj)
-    return [
-        Finding(f"The store refuses the {listed(objects)}: {message}.", remedy)
-        for (message, remedy), objects in by_reason.items()
-    ]
-
-
-def _is_catalog_obstacle(obj: DumpedObject) -> bool:
-    """Returns whether `catalog_obstacles` has reported the object already."""
-    if obj.kind == "TABLE":
-        return any(clause in obj.statements[0] for clause in ("\nPARTITION BY ", "\nINHERITS ("))
-    return obj.kind in ("ROW SECURITY", "POLICY", "FOREIGN TABLE", "TABLE ATTACH", "INDEX ATTACH")
 
 
 def _estimate_copy(conn: Connection, object_count: int) -> Estimate:

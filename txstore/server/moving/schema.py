@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -43,6 +44,14 @@ TOOL_EXTENSIONS = {
     "plpgsql",
 }  # fmt: skip
 _REPLICA_IDENTITY = re.compile(r'alter table only (?:"[^"]*"|[^\s"])+ \. (?:"[^"]*"|[^\s"])+ replica identity ')
+_REMEDIES = {  # by pg_dump's kinds
+    "EXTENSION": "Do without it, and run DROP EXTENSION at the source. docs/reference/sql.md lists the extensions.",
+    "RULE": "Replace the rule with a trigger.",
+    "EVENT TRIGGER": "Run DROP EVENT TRIGGER at the source.",
+    "SEQUENCE": "Change it with ALTER SEQUENCE at the source, for example to NO CYCLE.",
+    "COLLATION": "Use a collation of ICU instead, or install its locale on all hosts of the store.",
+}
+_GENERAL_REMEDY = "Change or drop that at the source. docs/reference/unsupported.md says what works instead."
 _DATABASE = """
 SELECT pg_get_userbyid(datdba), shobj_description(oid, 'pg_database'), datacl IS NOT NULL
 FROM pg_database WHERE datname = current_database()"""
@@ -130,11 +139,8 @@ def copy_schema(
     role_plan.create()
     outcome = SchemaBuilder(cluster, created, role_plan.name_of, show).build(objects)
     if outcome.refused:
-        obj, error = outcome.refused[0]
-        raise MoveError(
-            f"the store refuses the {obj} ({error}): run `txstore move abandon`, and then `txstore move check`, which"
-            " lists all obstacles with their remedies"
-        )
+        advice = "Run `txstore move abandon`, and then `txstore move check`, which lists all obstacles"
+        raise MoveError(" ".join(["the schema cannot be copied.", *map(str, outcome.obstacles()), advice]))
     for sql in properties.statements(database, role_plan.name_of) + settings.statements(database):
         submit(cluster, [mover_statement(database, sql, namespace=created.namespace)])
     return [str(note) for note in [*role_plan.notes(), *settings.notes(), *outcome.notes()]]
@@ -175,6 +181,17 @@ class Outcome:
     refused: list[tuple[DumpedObject, StoreError]] = field(default_factory=list)
     dependent: list[DumpedObject] = field(default_factory=list)
     left_out: list[DumpedObject] = field(default_factory=list)
+
+    def obstacles(self) -> list[Finding]:
+        """Returns one obstacle for all objects that the store refuses for the same reason."""
+        by_reason: dict[tuple[str, str], list[DumpedObject]] = defaultdict(list)
+        for obj, error in self.refused:
+            if not _is_catalog_obstacle(obj):
+                by_reason[str(error), _REMEDIES.get(obj.kind, _GENERAL_REMEDY)].append(obj)
+        return [
+            Finding(f"The store refuses the {listed(objects)}: {message}.", remedy)
+            for (message, remedy), objects in by_reason.items()
+        ]
 
     def notes(self) -> list[Finding]:
         problem = f"The store has no use for these objects, so they are left out: {listed(self.left_out)}."
@@ -322,6 +339,13 @@ def _with_parts_after_tables(objects: list[DumpedObject]) -> list[DumpedObject]:
         else:
             positions[obj.id] = position
     return sorted(objects, key=lambda obj: positions[obj.id])
+
+
+def _is_catalog_obstacle(obj: DumpedObject) -> bool:
+    """Returns whether `obstacles.catalog_obstacles` reports the object."""
+    if obj.kind == "TABLE":
+        return any(clause in obj.statements[0] for clause in ("\nPARTITION BY ", "\nINHERITS ("))
+    return obj.kind in ("ROW SECURITY", "POLICY", "FOREIGN TABLE", "TABLE ATTACH", "INDEX ATTACH")
 
 
 def _is_foreign_acl(obj: DumpedObject, kinds: dict[int, str]) -> bool:

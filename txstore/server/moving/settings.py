@@ -30,6 +30,12 @@ __all__ = ["Behavior", "RoleNames", "SettingsPlan", "differences", "of_source", 
 RoleNames = Callable[[str], str | None]  # returns the store's name for a role of the source, or None if it has none
 
 _SESSION = guc.SessionSettings("", 0)
+_UNREAD_FILES = Finding(
+    "The mover may not read the server's files. Of their custom settings, such as app.region, it finds only those that"
+    " the schema reads by name.",
+    "If they have others, give them to the source's database with ALTER DATABASE … SET before the move. Or grant the"
+    " mover SELECT on pg_file_settings, and EXECUTE on pg_show_all_file_settings.",
+)
 
 
 def of_store(cluster: Cluster, database: str) -> Behavior:
@@ -156,14 +162,15 @@ class SettingsPlan:
         return findings
 
     def notes(self) -> list[Finding]:
-        """Returns the settings that are left out, of which none changes a result."""
+        """Returns the settings that are left out, of which none changes a result, and says if some are unknown."""
         left_out = [
             f"{name} of {role}" if role else name
             for role, name, value in self.assignments()
             if not is_decisive(name) and _refusal(name, value) is not None
         ]
         problem = f"The store does not take these settings of the database or its roles: {listed(left_out)}."
-        return [Finding(problem, "They change no result, so the application needs nothing.")] if left_out else []
+        notes = [Finding(problem, "They change no result, so the application needs nothing.")] if left_out else []
+        return notes if self._source.sees_files else [*notes, _UNREAD_FILES]
 
     def statements(self, database: str) -> list[str]:
         """Returns the statements that give the settings to a new database. The roles must exist."""

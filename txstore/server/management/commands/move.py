@@ -40,6 +40,7 @@ from txstore.server.operations import audit
 
 LOG_EVERY_S = 10.0  # without a terminal, the progress is printed this often
 SOURCE_HELP = "such as postgresql://USER@HOST/DATABASE; give the password in PGPASSWORD or ~/.pgpass"
+CONVERT_ENCODING_HELP = "accepts a source that is not in UTF8, although its texts get other bytes"
 MAP_ROLE_HELP = "gives the rights of the source's ROLE to the store's role NAME, which may exist; can be repeated"
 
 HELP_TEXTS = {
@@ -97,6 +98,7 @@ class Command(BaseCommand):
             subparser.add_argument(
                 "--map-role", action="append", default=[], type=_role_pair, metavar="ROLE=NAME", help=MAP_ROLE_HELP
             )
+            subparser.add_argument("--convert-encoding", action="store_true", help=CONVERT_ENCODING_HELP)
         add("status", self._status, "Show the phase, the progress and the lag of each move.", False)
         for action, text in HELP_TEXTS.items():
             ordering = add(action, self._order, text, action in QUESTIONS)
@@ -118,21 +120,33 @@ class Command(BaseCommand):
             message = f"Stopped. `{MANAGE} move status` shows where the move stands."
             raise CommandError(message, returncode=bulk.INTERRUPTED) from None
 
-    def _check(self, cluster: Cluster, *, address: str, database: str, map_role: RolePairs, **_: Any) -> None:
+    def _check(
+        self, cluster: Cluster, *, address: str, database: str, map_role: RolePairs, convert_encoding: bool, **_: Any
+    ) -> None:
         source = Source(address)
-        report = _checked(cluster, source, database or _database_of(source), dict(map_role), reads_rows=True)
+        database = database or _database_of(source)
+        report = _checked(cluster, source, database, dict(map_role), converts_encoding=convert_encoding)
         self._print(report.lines())
         if report.obstacles:
             raise SystemExit(1)
 
     def _start(
-        self, cluster: Cluster, *, address: str, database: str, yes: bool, jobs: int, map_role: RolePairs, **_: Any
+        self,
+        cluster: Cluster,
+        *,
+        address: str,
+        database: str,
+        yes: bool,
+        jobs: int,
+        map_role: RolePairs,
+        convert_encoding: bool,
+        **_: Any,
     ) -> None:
         source = Source(address)
         moves = [move for move in summaries(cluster) if move.identity.source == source.address]
         database = database or (moves[0].database if moves else _database_of(source))
         record = Record(cluster, database)
-        identity = record.read(Identity) or self._create(record, source, dict(map_role), yes)
+        identity = record.read(Identity) or self._create(record, source, dict(map_role), convert_encoding, yes)
         if identity.source != source.address:
             raise MoveError(f"the database {database} is being moved from another address: {identity.source}")
         if map_role and dict(map_role) != identity.roles:
@@ -145,9 +159,11 @@ class Command(BaseCommand):
             Mover(record, source, identity, terminal, jobs).run()
         self._print([f"The move of {database} has ended.", *_next_commands(record)])
 
-    def _create(self, record: Record, source: Source, mapped: dict[str, str], yes: bool) -> Identity:
-        # The copy reads all rows anyway, and names the unfit ones.
-        if obstacles := _checked(record.cluster, source, record.database, mapped, reads_rows=False).obstacles:
+    def _create(
+        self, record: Record, source: Source, mapped: dict[str, str], converts_encoding: bool, yes: bool
+    ) -> Identity:
+        options = {"converts_encoding": converts_encoding, "is_thorough": False}
+        if obstacles := _checked(record.cluster, source, record.database, mapped, **options).obstacles:
             self._print([one_line(str(obstacle)) for obstacle in obstacles])
             raise MoveError(f"the move cannot start. {UNCHANGED}")
         with closing(source.connect()) as connection:
@@ -239,10 +255,10 @@ def _role_pair(text: str) -> tuple[str, str]:
 
 
 def _checked(
-    cluster: Cluster, source: Source, database: str, mapped: dict[str, str], reads_rows: bool
+    cluster: Cluster, source: Source, database: str, mapped: dict[str, str], **options: bool
 ) -> check.CheckReport:
     with _live_line(_error_console()) as show:
-        return check.check(cluster, source, database, show, mapped, reads_rows)
+        return check.check(cluster, source, database, show, mapped, **options)
 
 
 def _treat_signals_as_ctrl_c() -> None:

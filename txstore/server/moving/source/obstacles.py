@@ -19,7 +19,7 @@ from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.catalog import USER_RELATIONS, USER_SCHEMAS
 from txstore.server.moving.source.names import NAME_PATTERN
 from txstore.server.moving.source.owners import run_as_owner
-from txstore.server.moving.source.settings import DEFINITIONS, SEES_FILES
+from txstore.server.moving.source.settings import DEFINITIONS
 
 OLDEST_VERSION = 13
 NEWEST_VERSION = 18  # pg_dump reads no server that is newer than itself
@@ -196,6 +196,14 @@ _OBSTACLES = [
     ),
 ]
 
+# The move cannot see the application's queries, so only the operator can tell whether this changes their results.
+_OTHER_ENCODING = _Rule(
+    "SELECT current_setting('server_encoding') WHERE current_setting('server_encoding') !~ 'UTF8|SQL_ASCII'",
+    "The source's encoding is {names} and the store's is UTF8, so md5, digest, octet_length or a cast to bytea in a"
+    " query would give other results for texts beyond ASCII.",
+    "Let such queries hash or measure the result of convert_to, with sha256 or length, and pass --convert-encoding.",
+)
+
 _DIFFERENCES = [
     _Rule(
         """SELECT coalesce(to_jsonb(db) ->> 'datlocale', to_jsonb(db) ->> 'daticulocale', datcollate) AS locale
@@ -216,15 +224,8 @@ _DIFFERENCES = [
     _Rule(
         "SELECT current_setting('server_encoding') WHERE current_setting('server_encoding') <> 'UTF8'",
         "The source's encoding is {names}. The store keeps texts in UTF8, so it takes characters that would stop the"
-        " way back, and md5 or octet_length in a query sees other bytes.",
-        "Until you finish the move, write only characters that both have. Name the encoding with convert_to.",
-    ),
-    _Rule(
-        f"SELECT 1 WHERE NOT ({SEES_FILES})",
-        "The role {role} may not read the server's files. Of their custom settings, such as app.region, the move finds"
-        " only those that the schema reads by name.",
-        "If they have others, run GRANT SELECT ON pg_file_settings TO {role}, and GRANT EXECUTE ON FUNCTION"
-        " pg_show_all_file_settings TO {role}.",
+        " way back.",
+        "Until you finish the move, write only characters that both have.",
     ),
     _Rule(
         "SELECT extname || ' ' || extversion FROM pg_extension WHERE extname <> 'plpgsql'",
@@ -300,6 +301,11 @@ def catalog_obstacles(conn: Connection) -> list[Finding]:
         return [Finding(problem, "Upgrade an older one first, or stop the writes and use pg_dump and pg_restore.")]
     with source_errors():
         return _apply(conn, _OBSTACLES) + _way_back_obstacles(conn)
+
+
+@source_errors()
+def encoding_obstacles(conn: Connection) -> list[Finding]:
+    return _apply(conn, [_OTHER_ENCODING])
 
 
 def differences(conn: Connection) -> list[Finding]:

@@ -9,15 +9,15 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import psycopg
-from psycopg.sql import SQL, Literal
+from psycopg.sql import SQL, Identifier, Literal
 
 from nodes.pgwire.settings import is_custom
 from txstore.protocol.requests import CONTEXT_SETTINGS, LOCALE_SETTINGS
 from txstore.server.moving.source.address import Connection, source_errors
-from txstore.server.moving.source.catalog import USER_SCHEMAS
+from txstore.server.moving.source.catalog import USER_RELATIONS, USER_SCHEMAS
 
 # These settings of PostgreSQL and its extensions change what a statement stores or returns. So do the custom ones. Each
 # has the value of a new database of the store.
@@ -50,7 +50,12 @@ DATABASE_ROW = "SELECT to_json(db)::text FROM pg_catalog.pg_database AS db WHERE
 
 # Locales and their versions sort these texts, or change their case, in different ways.
 _SAMPLE = "a,B,a b,ab,_b,a-c,10,9,ä,af,Å,z,ß,st,ch,d,é,i,I,€,ж"
-_SORTED = "SELECT string_agg(item || '/' || upper(item), ' ' ORDER BY item) FROM unnest(ARRAY[{}]) AS item"
+_SORTED = """SELECT string_agg(item || '/' || upper(item COLLATE {collation}), ' ' ORDER BY item COLLATE {collation})
+FROM unnest(ARRAY[{items}]) AS item"""
+_NAMED_COLLATIONS = f"""
+SELECT DISTINCT collname FROM ({USER_RELATIONS}) relation JOIN pg_attribute ON attrelid = relation.oid
+JOIN pg_collation ON pg_collation.oid = attcollation
+WHERE collnamespace = 'pg_catalog'::regnamespace AND collname NOT IN ('default', 'C', 'POSIX') ORDER BY 1"""
 _LEVELS = """
 SELECT coalesce(rolname, ''), rolname = session_user, unnest(setconfig)
 FROM pg_db_role_setting LEFT JOIN pg_roles ON pg_roles.oid = setrole
@@ -78,9 +83,21 @@ SELECT pg_describe_object(class::regclass, id, 0) AS name, definition FROM defin
 WHERE owner NOT IN (SELECT objid FROM pg_depend WHERE deptype = 'e')"""
 _READ_NAMES = rf"""SELECT DISTINCT lower(found[1]) FROM ({DEFINITIONS}) AS objects,
     regexp_matches(definition, $$current_setting\s*\(\s*'+([\w$]+\.[\w$.]+)'$$, 'gi') AS found"""
-SEES_FILES = """SELECT has_table_privilege('pg_file_settings', 'SELECT')
+_SEES_FILES = """SELECT has_table_privilege('pg_file_settings', 'SELECT')
     AND has_function_privilege('pg_show_all_file_settings()', 'EXECUTE')"""
+_FILE_SETTINGS = "SELECT lower(name), setting FROM pg_file_settings WHERE applied ORDER BY seqno"
+# The server keeps its command line in this file, with each argument in double quotes.
+_ARGUMENTS = r"""SELECT lower(found[1])
+FROM regexp_matches(pg_read_file('postmaster.opts'), '"(?:--|-c)?([\w$]+\.[\w$.]+)=', 'g') AS found"""
 _OWN_SOURCES = ("user", "database user", "client")  # these values of pg_settings.source concern only the mover
+
+
+class SortSample(NamedTuple):
+    """A query that shows how a database sorts texts under the collation, and the source's result."""
+
+    collation: str
+    query: str
+    result: str
 
 
 @dataclass
@@ -89,13 +106,15 @@ class Behavior:
 
     `locale` has the options of CREATE DATABASE, for UTF-8. `settings` has the defaults of all sessions, which include
     each of DECISIVE, and `by_role` those that a role has instead. Their names are in lower case. The `hidden` settings
-    are missing, because the mover's own values conceal them.
+    are missing, because the mover's own values conceal them. Unless the mover `sees_files`, custom settings of the
+    server may be missing too.
     """
 
     locale: dict[str, str]
     settings: dict[str, str] = field(repr=False)  # a custom setting may be a secret
     by_role: dict[str, dict[str, str]] = field(repr=False)
     hidden: list[str] = field(default_factory=list)
+    sees_files: bool = True
 
     def effective(self, role: str = "") -> dict[str, str]:
         """Returns the settings that change results, as a session of the role begins with them."""
@@ -118,20 +137,24 @@ def of_source(conn: Connection) -> Behavior:
         if is_mover:
             movers_own.add(name.lower())
     of_database = by_role.pop("")
-    of_server, hidden = _server_settings(conn, movers_own)
+    ((sees_files,),) = conn.execute(_SEES_FILES)
+    in_files = dict(conn.execute(_FILE_SETTINGS).fetchall()) if sees_files else {}
+    of_server, hidden = _server_settings(conn, in_files, movers_own)
     return Behavior(
         _locale(conn),
         _for_utf8(of_server | of_database),
         {role: _for_utf8(settings) for role, settings in by_role.items()},
         sorted(hidden - of_database.keys()),
+        sees_files,
     )
 
 
-def _server_settings(conn: Connection, movers_own: set[str]) -> tuple[dict[str, str], set[str]]:
+def _server_settings(
+    conn: Connection, in_files: dict[str, str], movers_own: set[str]
+) -> tuple[dict[str, str], set[str]]:
     """Returns the decisive settings that no level of the catalog has changed, and the names of the concealed ones."""
-    in_files = _file_settings(conn)
     # pg_settings lacks the custom settings, and those of a library that the session has not loaded.
-    dotted = {name for (name,) in conn.execute(_READ_NAMES)} | in_files.keys() | DECISIVE.keys()
+    dotted = {name for (name,) in conn.execute(_READ_NAMES)} | in_files.keys() | _arguments(conn) | DECISIVE.keys()
     with conn.transaction(force_rollback=True):
         conn.execute("RESET ALL")  # this brings back the users' search path, so the next query has no operator
         rows = conn.execute("SELECT name, setting, source FROM pg_catalog.pg_settings").fetchall()
@@ -147,11 +170,11 @@ def _server_settings(conn: Connection, movers_own: set[str]) -> tuple[dict[str, 
     return {name: value for name, value in settings.items() if name not in hidden}, hidden
 
 
-def _file_settings(conn: Connection) -> dict[str, str]:
-    """Returns the settings in the server's files, if the role may read them."""
-    ((is_allowed,),) = conn.execute(SEES_FILES)
-    query = "SELECT lower(name), setting FROM pg_file_settings WHERE applied ORDER BY seqno"
-    return dict(conn.execute(query).fetchall()) if is_allowed else {}
+def _arguments(conn: Connection) -> set[str]:
+    """Returns the names of the custom settings on the server's command line, if the role may read that."""
+    with suppress(psycopg.errors.InsufficientPrivilege), conn.transaction():
+        return {name for (name,) in conn.execute(_ARGUMENTS)}
+    return set()
 
 
 def _current_setting(conn: Connection, name: str) -> str | None:
@@ -173,16 +196,19 @@ def _utf8_locale(name: str) -> str:
 
 
 @source_errors()
-def sort_sample(conn: Connection) -> tuple[str, str]:
-    """Returns a query whose result shows how a database sorts texts, and the source's result."""
+def sort_samples(conn: Connection) -> list[SortSample]:
+    """Returns a sample for the database's collation, and for each of the system's that a column or an index names."""
     items = []
     for item in map(Literal, _SAMPLE.split(",")):
         with suppress(psycopg.errors.UntranslatableCharacter):  # the source's encoding may lack it
             conn.execute(SQL("SELECT upper({})").format(item))
             items.append(item)
-    query = SQL(_SORTED).format(SQL(", ").join(items))
-    ((result,),) = conn.execute(query)
-    return query.as_string(), result
+    samples = []
+    for collation in ["default", *[name for (name,) in conn.execute(_NAMED_COLLATIONS)]]:
+        query = SQL(_SORTED).format(collation=Identifier("pg_catalog", collation), items=SQL(", ").join(items))
+        ((result,),) = conn.execute(query)
+        samples.append(SortSample(collation, query.as_string(), result))
+    return samples
 
 
 def locale_of(row: dict[str, Any]) -> dict[str, str]:
