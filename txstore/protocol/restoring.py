@@ -13,7 +13,7 @@ from txstore.protocol.library_sql import OWN_LOCKS
 
 # These two are followed by JSON, like those in roles.py. nodes/sql/ddl/publishing.py explains them.
 ADOPT_ROWS = "ALTER SYSTEM ADOPT ROWS"
-PUBLISH_OBJECTS = "ALTER SYSTEM PUBLISH OBJECTS"
+PUBLISH_OBJECTS = "ALTER SYSTEM MOVE OBJECTS"
 # With this option of CREATE DATABASE, the namespace of a hidden database shows the name that it is going to get.
 FIRST_NAME_OPTION = "txstore_first_name"
 
