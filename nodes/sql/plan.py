@@ -300,7 +300,8 @@ class TimeInput(StrEnum):
 
     NONE = "none"
     STRICT = "strict"
-    WITH_SOFT_ERRORS = "with soft errors"
+    WITH_SOFT_ERRORS = "with soft errors"  # of texts that only its parameters and its rows can give the word 'now'
+    COMPOSED_WITH_SOFT_ERRORS = "composed with soft errors"  # of texts that it may give that word itself
 
 
 class GatherPlan(msgspec.Struct, array_like=True):
@@ -348,6 +349,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     reads_estimates: bool = False  # it reads pg_class, and names reltuples or relpages
     time_input: TimeInput = TimeInput.NONE
     volatile_reads: list[int] = []  # the ids of the tables that its volatile routines may have read; known after a run
+    filters_by_calls: bool = False  # see nodes/postgres/planning/filtering.py
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as

@@ -107,11 +107,15 @@ def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
     )
 
 
+def is_volatile(routine: TableDef) -> bool:
+    return _NOT_VOLATILE.search(head_of(routine.script)) is None
+
+
 def read_by_volatile(entries: Catalog, code: list[TableDef], tables: list[TableDef]) -> list[TableDef]:
     """Returns those of the `tables` that the VOLATILE routines among `code` may read. Unlike other routines, these see
     the writes that come after the start of their statement.
     """
-    volatile = [routine for routine in code if tables and not _NOT_VOLATILE.search(head_of(routine.script))]
+    volatile = [routine for routine in code if tables and is_volatile(routine)]
     used = closure(volatile, lambda entry: [*entries.dependencies(entry), *named_by(entries, entry)])
     if any("execute" in names_in(entry.script) for entry in used if entry.kind in ROUTINES):
         return tables

@@ -276,6 +276,8 @@ class ProtocolHandler:
                     data = await session.convert(EncodeRows(binary_types, batch, size_of(batch, CELL_WORK)))
             await session.send_part(rows, data)
             count += len(batch)
+        if not 0 < max_rows <= count:
+            rows.pass_last_row()
         rows.release()
         return count
 
@@ -287,7 +289,7 @@ class ProtocolHandler:
         """Sends CommandComplete after `count` rows, or PortalSuspended if rows are left."""
         tag = f"{rows.tag} {count}" if rows.is_counted else rows.tag
         self._channel.send(
-            messages.framed(b"C", messages.strings(tag)) if rows.is_exhausted else messages.PORTAL_SUSPENDED
+            messages.framed(b"C", messages.strings(tag)) if rows.is_complete else messages.PORTAL_SUSPENDED
         )
 
     # -- the extended protocol
@@ -454,7 +456,7 @@ class ProtocolHandler:
             if describes:
                 await self._describe(portal)
             count = await self._send_rows(portal.result, portal.formats, max_rows)
-            if is_first and not portal.result.is_exhausted:
+            if is_first and not portal.result.is_complete:
                 await self._session.retain_portal(name, portal)
             self._complete(portal.result, count)
             await self._commit_before_sync()

@@ -436,7 +436,7 @@ class SqlSession:
             self.transactions.roll_back()
         elif not is_committed:
             try:
-                self._refuse_unfetched_effects()
+                await self._refuse_unfetched_effects()
                 await self.runner.fire_triggers()
                 is_committed = await self.notifications.commit()
             except StoreError as error:
@@ -455,7 +455,7 @@ class SqlSession:
             raise failure
         return is_committed
 
-    def _refuse_unfetched_effects(self) -> None:
+    async def _refuse_unfetched_effects(self) -> None:
         """Rolls back and raises NotSupported if a query has had effects for rows that the client has not fetched.
 
         PostgreSQL would not have computed these rows, except for an open cursor WITH HOLD.
@@ -463,8 +463,8 @@ class SqlSession:
         block = self.transactions.block
         if block is not None and block.unfetched is not None and not block.is_failed:
             try:
-                block.unfetched.check_commit()
-            except NotSupported:
+                await block.unfetched.check_commit()
+            except StoreError:
                 self.transactions.roll_back()
                 raise
 

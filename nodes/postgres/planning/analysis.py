@@ -41,6 +41,7 @@ from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
+from nodes.postgres.planning.filtering import filters_by_calls
 from nodes.postgres.planning.money import refuse_foreign_money
 from nodes.postgres.planning.time_input import time_input_of
 from nodes.postgres.session import effects
@@ -206,6 +207,9 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         or _may_use_index(database, plan, table, query)
     ):
         searches = _plan_gathered(database, plan, stmt.sql, referenced, in_pages)
+        searches.filters_by_calls = bool(searches.has_effects or searches.sequences) and filters_by_calls(
+            database, query
+        )
         plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
     else:
         searches = _searches_of_pushdown(database, plan, stmt.sql, referenced, query)
@@ -359,6 +363,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
     GatherPlanner(gathered, database.entries, database.entry_of, database.names).write_to(targets)
     gathered.sequences = _certain_draws(database, query)
+    gathered.filters_by_calls = filters_by_calls(database, query)
     if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not plan.is_explained:
         scope = Scope(database.names, targets[0], len(plan.parameters))
         gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)

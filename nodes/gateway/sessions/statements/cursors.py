@@ -17,11 +17,12 @@ import re
 from collections import Counter
 from collections.abc import AsyncIterator
 from enum import Enum, auto
+from functools import partial
 from typing import NamedTuple
 
 from nodes.gateway.sessions.portals import Portal, PreparedStatement
 from nodes.gateway.sessions.session import SqlSession
-from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, ResultSet
+from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, ResultSet, key_of
 from nodes.pgwire.commands import MAX_REREAD_CHARACTERS, SqlCommand, split
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
@@ -40,10 +41,8 @@ _ONE_TABLE = re.compile(
     rf"from (?P<table>{_WORD}(?: \. {_WORD})?)(?: (?:as )?(?P<alias>{_WORD}))?? (?P<clauses>(?:where|order|for) .*)",
     re.S,
 )
-_CALL = re.compile(r'(\b(?!(where|and|or|not|in|any) )\w+|") \(')
 # This finds what may let other rows decide whether a row is in the result: a subquery, a limit, or a function call.
-_OTHER_ROWS = re.compile(rf"\b(select|table|limit|offset|fetch)\b|{_CALL.pattern}")
-_BEFORE_FILTERS = ("where", "having", "join", "distinct", "select")  # the last one begins a subquery
+_OTHER_ROWS = re.compile(r'\b(select|table|limit|offset|fetch)\b|(\b(?!(where|and|or|not|in|any) )\w+|") \(')
 # A digest needs an ordinary table, all of whose columns the user may read.
 (_MAY_READ_ROWS,) = split(
     "SELECT bool_and(relkind = 'r' AND has_table_privilege(oid, 'SELECT')) FROM pg_class WHERE oid = to_regclass($1)"
@@ -130,22 +129,14 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
     if session.transactions.current_block().is_explicit:
         await _refuse_session_locks(session, cursor.rows)
     cursor.rows.can_scroll = can_scroll
-    cursor.rows.has_call_in_filter = bool(cursor.rows.effects) and _has_call_in_filter(query.sql)
     if digested is not None:
         cursor.rows.hide_digests()
         cursor.declared_under = session.settings.context, session.settings.times
         cursor.digest_query = digested.only_digests.with_casts(casts)
     await session.retain_portal(name, cursor)
+    if is_holdable and cursor.unfetched is not None:
+        cursor.unfetched.check_rows = partial(check_not_stale, session, cursor)
     return ResultSet("DECLARE CURSOR")
-
-
-def _has_call_in_filter(sql: str) -> bool:
-    """Returns whether a query may call a function for a row that it then leaves out."""
-    if len(sql) > MAX_REREAD_CHARACTERS:
-        return True
-    words = [token.text for token in tokenize(sql)]
-    starts = [index for index, word in enumerate(words) if index and word in _BEFORE_FILTERS]
-    return bool(starts) and _CALL.search(" ".join(words[starts[0] :])) is not None
 
 
 async def _refuse_session_locks(session: SqlSession, rows: ResultSet) -> None:
@@ -275,11 +266,25 @@ async def _refuse_changed_rows(session: SqlSession, cursor: Portal) -> None:
 async def _refuse_outdated_rows(session: SqlSession, cursor: Portal) -> None:
     """Raises NotSupported unless the functions of the cursor's query still give its remaining rows, without effects."""
     current = await session.execute(Portal(cursor.statement, cursor.params))
-    if current.effects or not await _contains(session, current, cursor.result):
+    rows = cursor.result
+    if current.effects or not await _contains(session, current, rows) or await _has_new_rows(session, current, rows):
         raise NotSupported(
             "a cursor whose VOLATILE functions give other rows after a write: fetch the rows first, or declare the"
             " functions STABLE"
         )
+
+
+async def _has_new_rows(session: SqlSession, current: ResultSet, rows: ResultSet) -> bool:
+    """Returns whether a new run, which has all unfetched `rows`, may have one that their filter had left out."""
+    if rows.fetched_keys is None:
+        return False
+    surplus = 0  # of all rows
+    unknown = 0  # of those that do not look like a fetched one
+    for result, sign in ((current, 1), (rows, -1)):
+        async for page in _unfetched(session, result):
+            surplus += sign * len(page)
+            unknown += sign * sum([key_of(row) not in rows.fetched_keys for row in page])
+    return unknown > 0 or surplus > rows.position
 
 
 async def _digests_of(session: SqlSession, rows: ResultSet) -> set[int] | None:

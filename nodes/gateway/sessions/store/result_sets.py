@@ -12,7 +12,7 @@ from functools import partial
 from sys import getsizeof
 from typing import NamedTuple
 
-from nodes.gateway.sessions.store.unfetched import NO_USAGE
+from nodes.gateway.sessions.store.unfetched import NO_USAGE, Usage
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.messages import Row
 from txstore.errors import BadRequest, ResultsLost, TooLarge
@@ -26,6 +26,7 @@ CELL_BYTES = 64  # the memory of a value besides its text
 COLUMN_BYTES = 250  # the memory of a column's description
 MAX_LOADED_BYTES = 128 << 20  # of a FETCH that the client suspends
 SCROLL_BYTES = 16 << 20  # a SCROLL cursor keeps about this much of its first rows
+MAX_FETCHED_KEYS = 100_000
 BATCH_ROWS = 500
 _NO_INDEXES = range(0)
 
@@ -37,6 +38,11 @@ class LaterPage(NamedTuple):
 
     indexes: range
     read: Callable[[], Awaitable[Result]]
+
+
+def key_of(row: Row) -> int:
+    """Returns the hash of a row's first value, by which it is recognized after a change of the others."""
+    return hash(repr(row[:1]))
 
 
 class ResultSet:
@@ -63,7 +69,10 @@ class ResultSet:
         self.on_page: Callable[[], None] = _do_nothing
         self.effects: Sequence[Effect] = () if result is None else result.effects  # what its statement has done
         self.is_materialized = False  # PostgreSQL too has all these effects before it returns the first row
-        self.has_call_in_filter = False  # so rows that it leaves out after its last one may have had effects
+        self._may_act_after_last = False  # rows that it leaves out after its last one may have effects, or come in
+        self.fetched_keys: set[int] | None = (
+            None  # has `key_of` each delivered row, if a write may bring further ones in
+        )
         self.usage = NO_USAGE
         self.on_fetch: Callable[[bool], None] | None = None  # gets `has_run_to_end` after each fetch
         self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
@@ -88,8 +97,22 @@ class ResultSet:
     @property
     def has_run_to_end(self) -> bool:
         """Returns whether PostgreSQL would have had all effects of the statement by now."""
-        is_at_end = self._is_after_last if self.has_call_in_filter else self.is_exhausted
+        is_at_end = self._is_after_last if self._may_act_after_last else self.is_exhausted
         return is_at_end or (self.is_materialized and self._fetched > 0)
+
+    @property
+    def is_complete(self) -> bool:
+        """Returns whether the client has no reason to ask for further rows."""
+        return self.is_exhausted and self.has_run_to_end
+
+    def set_usage(self, usage: Usage) -> None:
+        self.usage = usage
+        self._may_act_after_last = usage.filters_by_calls and bool(self.effects or usage.read)
+        self.fetched_keys = set() if usage.filters_by_calls and usage.read else None
+
+    def pass_last_row(self) -> None:
+        """Notes that the client has asked for more rows than there were."""
+        self._is_after_last = True
 
     @property
     def cursor(self) -> bytes:
@@ -156,6 +179,8 @@ class ResultSet:
         self._at += len(batch)
         batch = self._for_client(batch)
         self._fetched += len(batch)
+        if self.fetched_keys is not None and len(self.fetched_keys) < MAX_FETCHED_KEYS:
+            self.fetched_keys.update(map(key_of, batch))
         return batch
 
     async def all_rows(self) -> list[Row]:

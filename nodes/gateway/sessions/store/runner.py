@@ -186,7 +186,7 @@ class SessionRunner:
         rows.is_materialized = command.kind != CommandKind.READ or is_committed
         rows.is_cancellable = not rows.is_materialized
         if (current := self._transactions.block) is not None and current.txn is not None:
-            rows.usage = usage_of(current.txn.last_bound_statements)
+            rows.set_usage(usage_of(current.txn.last_bound_statements))
         return rows
 
     async def _fetch_page(

@@ -10,7 +10,7 @@ transaction does not commit these effects. After a write of what their functions
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -25,24 +25,26 @@ _SURVIVE_ROLLBACKS = (EffectKind.NEXTVAL, EffectKind.SETVAL, EffectKind.LOCK, Ef
 
 class Usage(NamedTuple):
     """Has the ids of the tables that a query has `written`, of its `sequences`, and of the tables that its volatile
-    functions have `read`.
+    functions have `read`. If it `filters_by_calls`, it may call these for rows that it leaves out.
     """
 
     written: frozenset[int]
     sequences: frozenset[int]
     read: frozenset[int]
+    filters_by_calls: bool
 
 
-NO_USAGE = Usage(frozenset(), frozenset(), frozenset())
+NO_USAGE = Usage(frozenset(), frozenset(), frozenset(), False)
 
 
 def usage_of(bound_statements: list[BoundStatement]) -> Usage:
     """Returns the usage of a query that has run."""
     gathered = (bound_statements[0].discovered or bound_statements[0].gathered) if bound_statements else None
-    if gathered is None or not (gathered.plan.runs_code or gathered.plan.sequences):
+    if gathered is None or not (gathered.plan.runs_code or gathered.plan.sequences or gathered.plan.filters_by_calls):
         return NO_USAGE
     sequences = frozenset([sequence.id for sequence, count in gathered.plan.sequences if count])
-    return Usage(frozenset(_written_ids(bound_statements[0])), sequences, frozenset(gathered.plan.volatile_reads))
+    read = frozenset(gathered.plan.volatile_reads)
+    return Usage(frozenset(_written_ids(bound_statements[0])), sequences, read, gathered.plan.filters_by_calls)
 
 
 def _written_ids(bound: BoundStatement) -> list[int]:
@@ -59,7 +61,8 @@ class UnfetchedRows:
     """Describes what the rows of one portal have done ahead of time.
 
     `is_open` tells whether the portal still exists. `on_end` is called once PostgreSQL would have computed all rows.
-    They are `is_outdated` if a statement has written what their functions have read.
+    They are `is_outdated` if a statement has written what their functions have read. For a cursor WITH
+    HOLD, `check_rows` then compares them with a new run.
     """
 
     def __init__(
@@ -77,6 +80,7 @@ class UnfetchedRows:
         self.on_end = on_end
         self.fetched_at = 0  # in monotonic nanoseconds
         self.is_outdated = False
+        self.check_rows: Callable[[], Awaitable[None]] | None = None
         self.is_done = False
         self.is_rolled_back = False  # PostgreSQL would have undone the effects of some rows
 
@@ -100,7 +104,7 @@ class UnfetchedRows:
         if changed and (is_ddl or not changed.isdisjoint(_used_ids(bound))):
             raise _refusal("uses what a cursor or a portal changes")
         if is_fetchable and self.usage.read and (is_ddl or not self.usage.read.isdisjoint(_written_ids(bound))):
-            if self.kinds or self.is_holdable:  # its query cannot run again
+            if self.kinds:  # its query cannot run again
                 raise _refusal("writes what the functions of a cursor or a portal read")
             self.is_outdated = True
 
@@ -124,10 +128,12 @@ class UnfetchedPortals:
         if any(not rows.kinds.isdisjoint(_AFFECT_ANY_STATEMENT) for rows in self._pending()):
             raise _refusal("follows a cursor or a portal that changes settings or the schema")
 
-    def check_commit(self) -> None:
+    async def check_commit(self) -> None:
         """Checks that no effects of unfetched rows are left. A commit computes those of an open cursor WITH HOLD."""
         for rows in self._pending():
             if rows.is_holdable and rows.is_open():
+                if rows.is_outdated and rows.check_rows is not None:
+                    await rows.check_rows()
                 rows.on_fetch(has_run_to_end=True)
         if any(not rows.kinds.issubset(_INDEPENDENT_OF_COMMIT) for rows in self._pending()):
             raise NotSupported(
