@@ -28,8 +28,6 @@ from txstore.protocol.quoting import quote_literal
 from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
-_RELATIVE_TIME_VALUE = re.compile(r"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
-_TESTS_TEXTS = re.compile(r"jsonb_populate_record_valid|json_(value|query|table)", re.I)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _TIME_CASTS = [["::", type] for type in ("date", "time", "timetz", "timestamp", "timestamptz")]
 _TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
@@ -153,16 +151,6 @@ def script_with_keywords(script: str) -> str:
 
 def mentions_relative_time(sql: str) -> bool:
     return _RELATIVE_TIMES.search(sql) is not None
-
-
-def has_relative_time(value: str) -> bool:
-    """Returns whether a statement or a value has 'now' or the like where a time could begin."""
-    return _RELATIVE_TIME_VALUE.search(value) is not None
-
-
-def needs_soft_errors(sql: str) -> bool:
-    """Returns whether the text may try a conversion without raising its error (planning/time_input.py)."""
-    return text.uses_name(sql, _TESTS_TEXTS, followed_by="(")
 
 
 def mentions_keywords(sql: str) -> bool:

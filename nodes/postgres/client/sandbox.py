@@ -20,6 +20,7 @@ FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 PARSED = "parse tree:"
 PLANNED = "plan:"
 
+_INVALID_TIME = "TX012"  # see setup/10-base.sql
 REFUSAL = "TX005"  # the SQLSTATE of the notice from `txstore_refuse` (setup/10-base.sql)
 WATCH_SQL = "SET client_min_messages = log; SET debug_print_parse = on"
 
@@ -91,6 +92,9 @@ class Sandbox:
     nobody gathers rows for it there. The subclasses in routines/ allow more.
     """
 
+    def __init__(self) -> None:
+        self.has_invalid_time = False  # an input function has raised an error, other than for pg_input_is_valid
+
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         """Judges the tree of a statement that is about to run. `title` is PARSED or PLANNED."""
         # PostgreSQL lets pg_read_all_data read them. A plan also shows those behind a view, or in a stored body.
@@ -122,6 +126,8 @@ class Sandbox:
 
     def on_message(self, fields: dict[str, str]) -> None:
         """Receives the fields of every other message that is no error."""
+        if fields["sqlstate"] == _INVALID_TIME:
+            self.has_invalid_time |= "\nPL/pgSQL function pg_input_" not in fields.get("where", "")
 
     def _on_utility(self, utility: str, stack: str) -> str:
         """Judges a utility statement within code. `utility` is the type of its node."""

@@ -25,12 +25,13 @@ from nodes.postgres import loader
 from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.catalog.rewriting import ddl_time_literals, needs_soft_errors, with_calls
+from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
 from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
+from nodes.postgres.ddl.time_input import with_time_input
 from nodes.postgres.ddl.way_back import with_logged_statements
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
@@ -221,7 +222,14 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 return DdlPlan(nothing, [], unread_sequences=[without_ddl(entry) for entry in unread_sequences])
             names = {entry.name for entry in affected}
             try:
-                dry_run = self._dry_run(database, names, init_sequences_sql(self.request, affected))
+                run = partial(self._dry_run, database, names, init_sequences_sql(self.request, affected))
+                # PostgreSQL evaluates the default of a new column even for an empty table.
+                may_evaluate = identifiers >= {"alter", "add", "default"} and not self.request.is_restore
+                dry_run = (
+                    with_time_input(database, self.request.statements, identifiers_of(self.request), [], run)
+                    if may_evaluate
+                    else run(False)
+                )
                 # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
                 new_objects = [obj for obj in dry_run.after.values() if obj.name not in names]
                 taken = {obj.short_name for obj in new_objects if database.entries.table(obj.name)}
@@ -268,7 +276,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         plan.warnings = database.connection.warnings
         return plan
 
-    def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
+    def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str, replaces_time_input: bool) -> DryRun:
         """Runs the statements, and describes the objects with these `names`, and the new ones, before and after. It
         leaves the transaction open for the caller to roll back.
         """
@@ -285,6 +293,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             database.connection.run("SET LOCAL check_function_bodies = off")
         if is_restore:  # a domain may refuse a constant by now
             database.connection.run(suspend_rules_sql([]))
+        if replaces_time_input:
+            database.connection.run(time_input.REPLACE_SQL)
         for number, sql in enumerate(self.request.statements):
             stmt = run_ddl(database, number, sql, self.request.times)
             previous = objects
@@ -499,7 +509,13 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         stored = rows.unpack(source, self.packed)
         database.load(named := loader.named_in(database.entries, source, stored))
         try:
-            self._fill_and_change(database, stored)
+            with_time_input(
+                database,
+                self.request.statements,
+                identifiers_of(self.request),
+                stored,
+                partial(self._fill_and_change, database, stored),
+            )
             with loader.refusing_virtual_errors([table_pass.target]):
                 indexed = [IndexedTable(table_pass.target, table_pass.indexes)]
                 loader.refuse_unstable_keys(database, indexed, self.request.times, only_written=False)
@@ -524,7 +540,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         written.is_converted = table_pass.copies and not loader.is_same(table_pass.target, fetched, stored)
         return written
 
-    def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
+    def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row], replaces_time_input: bool) -> None:
         """Loads the rows and runs the DDL, and leaves the transaction open.
 
         If `TablePass.names` is None, the rows come first, and the DDL converts them. Otherwise the DDL runs on the
@@ -545,7 +561,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             except BadRequest, TooLarge:
                 report_damage(database, table_pass.source, stored)
                 raise
-        if self._may_run_code_with_times(database):
+        if replaces_time_input:
             connection.run(time_input.REPLACE_SQL)
         for number, sql in enumerate(self.request.statements):
             run_ddl(database, number, sql, self.request.times)
@@ -558,12 +574,6 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             with _as_existing_rows():
                 connection.run("; ".join([times, suspending, settings, script]), [data])
         leave(database, self.request.times)
-
-    def _may_run_code_with_times(self, database: EmbeddedDatabase) -> bool:
-        """Returns whether the DDL names a routine, and can do with our input functions (planning/time_input.py)."""
-        reached = database.with_named(database.named(identifiers_of(self.request)))
-        scripts = [entry.script for entry in reached if entry.kind in ROUTINES]
-        return bool(scripts) and not any(map(needs_soft_errors, [*self.request.statements, *scripts]))
 
     def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
         """Returns the statements and the data that load the rows after the DDL, as the client's role.

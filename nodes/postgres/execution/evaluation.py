@@ -28,7 +28,7 @@ from nodes.postgres.catalog import public_schema
 from nodes.postgres.catalog.bodies import written_body
 from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.catalog.privileges import as_json
-from nodes.postgres.catalog.rewriting import has_relative_time, time_parameter
+from nodes.postgres.catalog.rewriting import time_parameter
 from nodes.postgres.client.connection import (
     CHUNK_ROWS,
     MAX_WARNINGS,
@@ -53,7 +53,7 @@ from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
-from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, EntryKind, SequenceState, TableDef
+from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import uses_name
 from nodes.sql.values import types
@@ -189,22 +189,20 @@ class Evaluation:
         """
         outcome = self._run_once()
         has_invalid_time = outcome.error is not None and outcome.error.sqlstate in time_input.INVALID_TIME_STATES
-        if not has_invalid_time or self._plan.runs_code or self._plan.time_input != TimeInput.WITH_SOFT_ERRORS:
+        if not has_invalid_time or self._plan.runs_code or self._plan.time_input in (TimeInput.NONE, TimeInput.STRICT):
             return outcome
         # The error may be one that SQL/JSON would have handled. Only the built-in input functions let it do that.
-        if self._has_relative_time():
+        if self._plan.time_input == TimeInput.COMPOSED_WITH_SOFT_ERRORS or self._has_relative_time():
             outcome.error = NotSupported(time_input.SOFT_ERROR_REFUSAL).info
             return outcome
         self._replaces_time_input = False
         return self._run_once()
 
     def _has_relative_time(self) -> bool:
-        """Returns whether the statement, its views, its parameters or its rows have 'now' or the like."""
-        views = [entry.script for entry in self._used_entries() if entry.kind == EntryKind.VIEW]
+        """Returns whether the statement's parameters or its rows have 'now' or the like."""
         batches = chain.from_iterable(map(self._batches, range(len(self._plan.tables))))
         cells = (value for batch in batches for row in batch for value in row)
-        values = chain([self._plan.sql], views, self._work.gathered.values, cells)
-        return any(isinstance(value, str) and has_relative_time(value) for value in values)
+        return time_input.has_relative_time(self._database, chain(self._work.gathered.values, cells))
 
     def _run_once(self) -> GatherResult:
         database = self._database

@@ -38,7 +38,6 @@ _EVENT = "TX004"  # see setup/40-routines.sql
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _STOPPED_WRITE = "TX011"  # see setup/42-probes.sql
-_INVALID_TIME = "TX012"  # see setup/10-base.sql
 
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -76,6 +75,7 @@ class Recorder(Sandbox):
     """
 
     def __init__(self, clock_readings: list[int]) -> None:
+        super().__init__()
         self.plans: dict[str, dict[tuple[str, ...], Execution] | None] = {}
         self._clock_readings = clock_readings
         self.readings_before: dict[str, int] = {}
@@ -102,7 +102,6 @@ class Recorder(Sandbox):
         self._is_exact = True  # if this is false, all further plans need whole tables
         self._bytes = self._version_bytes = self._notice_bytes = 0
         self.tried_types: set[str] = set()  # see planning/time_input.py
-        self.has_invalid_time = False  # an input function has raised an error, other than for pg_input_is_valid
 
     @property
     def is_bulk(self) -> bool:
@@ -167,6 +166,7 @@ class Recorder(Sandbox):
         return ""
 
     def on_message(self, fields: dict[str, str]) -> None:
+        super().on_message(fields)
         stack = fields.get("where", "")
         if fields["sqlstate"] == _PROBE and is_raised_by("txstore_planner", stack):
             # Without the probe's own line, its stack is that of the plan which will follow.
@@ -177,8 +177,6 @@ class Recorder(Sandbox):
             self.stopped_write = self.stopped_write or (fields["message"], fields["more"])
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
-        elif fields["sqlstate"] == _INVALID_TIME:
-            self.has_invalid_time |= "\nPL/pgSQL function pg_input_" not in stack
         elif fields["sqlstate"] == _VERSION and self.versions is not None:
             if not self.versions:
                 self.readings_before_writes = len(self._clock_readings)
@@ -198,6 +196,7 @@ class EventRecorder(Sandbox):
     """Collects the events of deferred triggers. No code of users runs meanwhile."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.events: list[str] = []
 
     def on_message(self, fields: dict[str, str]) -> None:

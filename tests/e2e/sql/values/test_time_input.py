@@ -55,3 +55,39 @@ def test_the_tests_of_a_text_give_the_answers_of_postgres(server, database):
         SELECT pg_input_is_valid('junk', 'nothing') -- fails
     """
     assert not differences(server, database, script)
+
+
+def test_a_composed_word_beside_an_invalid_time_is_refused(server, database):
+    script = f"""
+        CREATE TABLE texts (id int PRIMARY KEY, word text, doc jsonb)
+        INSERT INTO texts VALUES (1, 'won', '{{"at": "junk", "note": "today it rains"}}'), (2, 'x', \
+            '{{"at": "2020-01-02"}}')
+        SELECT reverse(word), JSON_VALUE(doc, '$.at' RETURNING date) FROM texts WHERE word || 'x' > '' ORDER BY 1
+        SELECT JSON_VALUE(to_jsonb(reverse(word)), '$' RETURNING timestamptz) = now() FROM texts -- refused
+        SELECT JSON_VALUE(to_jsonb({NOW}), '$' RETURNING time), JSON_VALUE(doc, '$.at' RETURNING \
+            date) FROM texts -- refused
+        SELECT reverse(word)::name::time, JSON_VALUE(doc, '$.at' RETURNING date) FROM texts WHERE id = 1 -- refused
+        INSERT INTO texts VALUES (3, '', '{{"at": "10:00 today"}}')
+        SELECT JSON_VALUE(doc, '$.at' RETURNING timestamptz) FROM texts -- refused
+    """
+    assert not differences(server, database, script)
+
+
+def test_a_schema_change_reads_the_word_by_the_clock_of_its_transaction(server, database):
+    check = "SELECT at = now() FROM events; ROLLBACK"
+    converting = "ALTER TABLE events ALTER doc TYPE timestamptz USING"
+    script = f"""
+        CREATE TABLE events (id int PRIMARY KEY, doc jsonb); INSERT INTO events VALUES (1, '"won"'), (2, '"2020-01-02"')
+        CREATE FUNCTION read(t text) RETURNS timestamptz STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN \
+            JSON_VALUE(to_jsonb(t), '$' RETURNING timestamptz); EXCEPTION WHEN others THEN RETURN 'epoch'; END $$
+        BEGIN; ALTER TABLE events ADD at timestamptz DEFAULT read({NOW}); {check}
+        BEGIN; ALTER TABLE events ADD at timestamptz DEFAULT {NOW}::name::timestamptz; {check}
+        BEGIN; ALTER TABLE events ADD at timestamptz DEFAULT read({NOW} || left('', random()::int)); {check}
+        BEGIN; {converting} {NOW}::name::timestamptz; SELECT doc = now() FROM events; ROLLBACK
+        BEGIN; {converting} read({NOW}); SELECT doc = now() FROM events; ROLLBACK
+        {converting} read(doc #>> '{{}}') -- refused
+        {converting} JSON_VALUE(to_jsonb(reverse(doc #>> '{{}}')), '$' RETURNING timestamptz) -- refused
+        {converting} (doc #>> '{{}}')::timestamptz -- fails
+        {converting} JSON_VALUE(doc, '$' RETURNING timestamptz); SELECT id, doc IS NULL FROM events ORDER BY 1
+    """
+    assert not differences(server, database, script)
