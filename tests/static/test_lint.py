@@ -55,6 +55,18 @@ def test_no_file_imports_a_test_file():
     )
 
 
+@pytest.mark.parametrize("package", ["nodes.gateway", "nodes.pgwire", "nodes.postgres"])
+def test_no_test_uses_a_private_name_of(package):
+    """Such a test would fail after a mere redesign. A name that other code defines too cannot be told apart."""
+    own, others = set(), set()
+    for path in lint.source_files():
+        names = own if lint.is_within(lint.module_name(path), package) else others
+        names |= lint.own_private_names(path)
+    exempt = ("tests.sim.inspection", "tests.sim.coverage", "tests.sim.shop.probes")  # the last two count branches
+    tests = [path for path in (lint.ROOT / "tests").rglob("*.py") if lint.module_name(path) not in exempt]
+    assert violations(lambda path: sorted(lint.foreign_private_names(path) & own - others), tests) == []
+
+
 def test_random_numbers_in_tests_have_a_seed():
     assert violations(lambda path: lint.unseeded(path.read_text(), lint.module_name(path)), lint.source_files()) == []
 
