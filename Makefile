@@ -27,7 +27,7 @@ HOSTS_PACKAGES := iproute2 nftables tcpdump e2fsprogs
 .PHONY: grow move hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps \
-	test-system test-tools locales bench-packages long-packages pins docs site reference
+	test-system test-tools locales bench-packages long-packages pins coverage docs site reference
 
 help:
 	@echo "make up          start a cluster with its servers; Ctrl-C stops them"
@@ -87,6 +87,13 @@ $(DOCS_VENV)/installed: docs/requirements.txt | venv
 test: test-tools
 	$(PYTEST) --collect-only $(ARGS) >/dev/null 2>&1 & $(MAKE) --no-print-directory check; checked=$$?; wait; exit $$checked
 	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long and not system" $(ARGS)
+
+# The report also comes if tests fail, as those may that count calls or memory.
+coverage: test-tools
+	rm -rf build/coverage
+	TXSTORE_INTERPRETED=1 PYTHONHASHSEED=0 $(PYTHON) -m coverage run -m pytest -q --ignore=tests/static \
+		-n $(WORKERS) -m "not long and not system" $(ARGS); tested=$$?; \
+	$(PYTHON) -m coverage combine --quiet && $(PYTHON) -m coverage report && $(PYTHON) -m coverage html && exit $$tested
 
 test-system: packages test-tools
 	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "system and not long" $(ARGS)

@@ -27,7 +27,7 @@ from typing import Any
 from nodes.constants import Constants
 from nodes.gateway.failures.errors import GatewayCause
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
-from tests.support import logs
+from tests.support import logs, worker_coverage
 from tests.support.processes import die_with_parent, is_alive, is_stopped
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
@@ -245,6 +245,8 @@ class LocalCluster:
         with self._lock:
             self._stopping.set()
         running = {node for node in self.processes if self.alive(node)}
+        for node in running:
+            worker_coverage.save(self.processes[node].pid)
         for process in self.processes.values():
             process.send_signal(signal.SIGCONT)
             process.terminate()
