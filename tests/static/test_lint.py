@@ -58,13 +58,14 @@ def test_no_file_imports_a_test_file():
 @pytest.mark.parametrize("package", ["nodes.gateway", "nodes.pgwire", "nodes.postgres"])
 def test_no_test_uses_a_private_name_of(package):
     """Such a test would fail after a mere redesign. A name that other code defines too cannot be told apart."""
-    own, others = set(), set()
+    own = set()
+    others = {"_registry"}  # Django's admin has one too
     for path in lint.source_files():
         names = own if lint.is_within(lint.module_name(path), package) else others
-        names |= lint.own_private_names(path)
+        names |= lint.own_private_names(path.read_text())
     exempt = ("tests.sim.inspection", "tests.sim.coverage", "tests.sim.shop.probes")  # the last two count branches
     tests = [path for path in (lint.ROOT / "tests").rglob("*.py") if lint.module_name(path) not in exempt]
-    assert violations(lambda path: sorted(lint.foreign_private_names(path) & own - others), tests) == []
+    assert violations(lambda path: sorted(lint.used_private_names(path.read_text()) & own - others), tests) == []
 
 
 def test_random_numbers_in_tests_have_a_seed():

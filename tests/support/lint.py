@@ -7,7 +7,6 @@ enforce are not repeated here.
 from __future__ import annotations
 
 import ast
-import functools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,7 +18,6 @@ VAGUE_NAMES = ("each", "found")  # a variable is named for what it holds
 UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HACK)\b")
 MACHINE_PATH = re.compile(r"(?<![\w.$}])/(home|root|Users|work|mnt)/\w+")
 UNSEEDED = re.compile(r"\b(?:System)?Random\(\)")
-PRIVATE = re.compile(r"_[a-zA-Z]\w*")
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 
 
@@ -121,32 +119,14 @@ def unseeded(text: str, module: str) -> list[str]:
     return [f"{each} differs from run to run; use the fixture `seed`" for each in found]
 
 
-@functools.cache
-def own_private_names(path: Path) -> set[str]:
-    """Returns the private names that a file defines: its functions, classes, variables and attributes of `self`."""
-    names = set[str]()
-    for node in ast.walk(ast.parse(path.read_text())):
-        match node:
-            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
-                names.add(name)
-            case ast.Name(name, ast.Store()) | ast.Attribute(ast.Name("self"), name, ast.Store()):
-                names.add(name)
-    return set(filter(PRIVATE.fullmatch, names))
+def own_private_names(text: str) -> set[str]:
+    """Returns the private names that a file defines: its functions, classes, globals and attributes of `self`."""
+    return set(re.findall(r"(?:def |class |self\.|\n)(_[a-zA-Z]\w*)", text))
 
 
-@functools.cache
-def foreign_private_names(path: Path) -> set[str]:
-    """Returns the private names that a file imports, uses on other objects, or quotes, as for `patch.object`."""
-    names = set[str]()
-    for node in ast.walk(ast.parse(path.read_text())):
-        match node:
-            case ast.Attribute(ast.Name("self")):
-                pass
-            case ast.Attribute(_, name) | ast.alias(name):
-                names.add(name)
-            case ast.Constant(str(quoted)):
-                names.add(quoted.rpartition(".")[2])
-    return set(filter(PRIVATE.fullmatch, names))
+def used_private_names(text: str) -> set[str]:
+    """Returns the private names that a file imports, uses as attributes, or quotes, as for `patch.object`."""
+    return set(re.findall(r'(?:[."]|import (?:\w+, )*)(_[a-zA-Z]\w*)', text))
 
 
 def unfinished(text: str) -> list[str]:
