@@ -52,6 +52,8 @@ Progress = Callable[[int], object]
 
 # Such a trigger can leave rows out, and then a batch inserts fewer rows than it has.
 _HAS_BEFORE_ROW_TRIGGER = "SELECT FROM pg_trigger WHERE tgrelid = $1::text::regclass AND tgtype & 7 = 7"
+_INVALID_SYNTAX = ("22P02", "22007")  # of a value, and of a date or a time
+_SPREADSHEET_HINT = " (a spreadsheet writes its cells to CSV as it shows them: save as .xlsx to keep their values)"
 
 
 def batch_key(key: UUID, rows_before: int) -> UUID:
@@ -242,6 +244,7 @@ class BulkMixin(ABC):
         key = UUID(arguments.key(idempotency_key or uuid4()))
         committed = skip
         with _open_source(source, format) as opened, closing(Spool()) as spool:
+            is_csv = (opened.format if isinstance(opened, _OpenFile) else format) == FileFormat.CSV
             try:
                 layout = await self._layout(table, timeout)
                 load_ts = 0  # the nodes know a load by the commit timestamp of its first batch
@@ -261,7 +264,7 @@ class BulkMixin(ABC):
                     pending = PendingBatches(batches(layout, records, skip, batch_rows, options.date_order))
                 while batch := pending.take():
                     try:
-                        reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
+                        reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout, is_csv)
                         load_ts = load_ts or reply.commit_ts
                         is_repeat = reply.repeated
                     except KeyReused as error:
@@ -341,14 +344,16 @@ class BulkMixin(ABC):
         reply = await read(Statement(DESCRIBE, [table, path], settings=(("search_path", "public"),)), as_of)
         return TableLayout(table, reply.results[0].rows, reply.ts)
 
-    async def _commit(self, batch: LoadBatch, key: UUID, load_ts: int, timeout: float | None) -> Reply:
+    async def _commit(self, batch: LoadBatch, key: UUID, load_ts: int, timeout: float | None, is_csv: bool) -> Reply:
         """Commits one batch. If the store refuses a row, the error names its line."""
         try:
             return await self.submit(replace(self._request(batch.statements(), timeout, key), load_ts=load_ts))
         except StoreError as error:
-            if is_row_error(error):
-                raise await locate_bad_row(error, batch, self.transaction(timeout)) from None
-            raise
+            if not is_row_error(error):
+                raise
+            info = (await locate_bad_row(error, batch, self.transaction(timeout))).info
+            hint = _SPREADSHEET_HINT if is_csv and info.sqlstate in _INVALID_SYNTAX else ""
+            raise StoreError.of(replace(info, message=info.message + hint)) from None
 
     async def _confirm_committed(
         self, error: KeyReused, layout: TableLayout, batch: LoadBatch, is_resized: bool, timeout: float | None

@@ -410,6 +410,18 @@ def test_an_error_names_its_line_and_the_load_can_continue(
     assert client.query(f"SELECT count(*) FROM {staff}")[0] == [100]
 
 
+def test_a_formatted_cell_in_csv_is_refused_with_a_remedy_that_works(client: Cluster) -> None:
+    name = table(client, "(paid BOOLEAN, total NUMERIC, due DATE)")
+    for row in ("WAHR;1;", "true;1.234,50 €;", "true;1;3. März 2026"):
+        file = f"paid;total;due\n{row}\n".encode()
+        with pytest.raises(BadRequest, match=r"^line 2: invalid input syntax .* save as \.xlsx"):
+            client.load(name, io.BytesIO(file), "csv")
+    with pytest.raises(BadRequest, match='"WAHR"; no row'):
+        client.load(name, [{"paid": "WAHR"}])
+    client.load(name, io.BytesIO(workbook(one=[["paid", "total"], [True, 1234.5]])), "xlsx")
+    assert client.query(f"SELECT paid, total::text FROM {name}")[:] == [[True, "1234.5"]]
+
+
 @pytest.mark.parametrize("batch_rows", [7, 30, 45, 1_000])
 def test_a_load_continues_with_batches_of_another_size_but_not_with_other_rows(
     client: Cluster, batch_rows: int
@@ -518,6 +530,7 @@ def test_the_examples_of_the_page_work(
     assert (run.returncode, run.stderr) == (0, "")
     assert re.search(re.sub(r"\d{18}|\d\\\.\d(?=\\ s)", "[0-9.]+", re.escape(shell[0][1])), run.stdout), run.stdout
     assert len(set(re.findall(r"as of (\d+)", run.stdout))) == 1
+    assert '"title":"Märchen","price":"1234.50","published":"2026-04-03"' in run.stdout
     for expected in ('[[1,"Emma"]]', '[[2,"Guards! Guards!, signed"]]', '{"row_count":1}', '"title":"Persuasion"'):
         assert expected in run.stdout
     run_python_examples(DOCS / "how-to/loading.md")["cluster"].close()

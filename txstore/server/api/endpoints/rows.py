@@ -149,8 +149,9 @@ class RowsView(StoreView):
         options = LoadOptions(**{option: getattr(query, option) for option in LoadOptions.__struct_fields__})
         options.check()
         layout = table_layout(cluster, name, seconds)
-        batch = _read(request.user.pk, layout, FORMAT_OF[body.media_type], body.data, options)
-        return Loaded(0 if batch is None else cluster.load(name, batch, timeout=seconds, idempotency_key=key))
+        format = FORMAT_OF[body.media_type]
+        batch = _read(request.user.pk, layout, format, body.data, options)
+        return Loaded(0 if batch is None else cluster.load(name, batch, format, timeout=seconds, idempotency_key=key))
 
 
 def _read(user: int, layout: TableLayout, format: FileFormat, data: bytes, options: LoadOptions) -> LoadBatch | None:
