@@ -582,8 +582,9 @@ class Moves(Check):
         ]
 
     def _sample(self, move: MoveFacts) -> CheckSample:
-        """Evaluates one move. The sample's value is the size of its slot in MiB."""
+        """Evaluates one move. The message has only what is wrong, if anything is. The value is the slot in MiB."""
         findings = list(self._findings(move))
+        findings = [finding for finding in findings if finding[0] != HealthState.OK] or findings
         message = "; ".join([f"{move.database} is in the phase {move.phase}", *(text for _, text in findings)])
         slot_mib = None if move.slot_bytes is None else round(move.slot_bytes / MIB, 1)
         return CheckSample(move.database, worst([HealthState.OK, *(state for state, _ in findings)]), message, slot_mib)
@@ -592,9 +593,9 @@ class Moves(Check):
         if move.absent_s is not None:
             yield self._judge_absence(move, move.absent_s)
         if move.slot_bytes is not None:
-            yield from self._judge_slot(move.slot_bytes, move.slot_room_bytes, is_estimate=move.absent_s is not None)
+            yield self._judge_slot(move.slot_bytes, move.slot_room_bytes, is_estimate=move.absent_s is not None)
         if move.unfit_rows:
-            yield HealthState.WARN, f"the source has {move.unfit_rows}, which the page Moves names"
+            yield HealthState.WARN, f"the source has {move.unfit_rows}"
         if move.way_back_lag_s is not None:
             lag_s = move.way_back_lag_s
             yield level(lag_s, self.warn_lag_s, self.fail_lag_s), f"the source is up to {lag_s:.0f} s behind"
@@ -607,16 +608,16 @@ class Moves(Check):
             return worst([state, HealthState.WARN]), "its mover has stopped"
         return state, f"its mover has been silent for {absent_s:.0f} s"
 
-    def _judge_slot(
-        self, slot_bytes: int, room_bytes: int | None, is_estimate: bool
-    ) -> Iterator[tuple[HealthState, str]]:
+    def _judge_slot(self, slot_bytes: int, room_bytes: int | None, is_estimate: bool) -> tuple[HealthState, str]:
         slot_mib = slot_bytes / MIB
         size = f"about {slot_mib:,.0f} MiB" if is_estimate else f"{slot_mib:,.0f} MiB"
-        yield level(slot_mib, self.warn_slot_mib, self.fail_slot_mib), f"its slot keeps {size} on the source's disk"
+        state = level(slot_mib, self.warn_slot_mib, self.fail_slot_mib)
+        text = f"its slot keeps {size} on the source's disk"
         if room_bytes is not None:
             used_share = slot_bytes / (slot_bytes + room_bytes) if room_bytes > 0 else 1.0
-            state = level(used_share, self.warn_limit_share, self.fail_limit_share)
-            yield state, f"that is {used_share:.0%} of the limit at which the source gives the slot up"
+            state = worst([state, level(used_share, self.warn_limit_share, self.fail_limit_share)])
+            text += f", which is {used_share:.0%} of the limit at which the source gives the slot up"
+        return state, text
 
 
 @dataclass(frozen=True)

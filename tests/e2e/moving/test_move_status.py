@@ -154,4 +154,6 @@ def test_only_staff_see_the_page_and_only_readers_the_problem(cluster: Cluster, 
     page = visitor.get("/admin/moves/").text
     assert ("reports a problem" in page, "secret" in page) == (True, False)
     user.user_permissions.add(Permission.objects.get(content_type__app_label="txstore", codename="read"))
-    assert f"{DIVERGED}\n{UNFIT}" in visitor.get("/admin/moves/").text
+    page = visitor.get("/admin/moves/").text
+    assert f"{DIVERGED};\n{UNFIT};\n{status.UNFIT_ADVICE}.</p>" in page
+    assert "following; its mover has stopped; the source has 1 unfit row in public.orders.</p>" in page

@@ -93,7 +93,8 @@ class CheckReport:
             f"The source has {estimate.tables:,} tables with about {estimate.rows:,} rows, in"
             f" {format_bytes(estimate.source_bytes)} with their indexes.",
             f"The copy should take about {format_age(copy_ms)}. The nodes together need about"
-            f" {format_bytes(estimate.disk_bytes)} of disk space, and have {format_bytes(estimate.free_bytes)} free.",
+            f" {format_bytes(estimate.disk_bytes)} of disk space, and have {format_bytes(estimate.free_bytes)} free."
+            f" That includes {format_bytes(LOG_BYTES_PER_NODE)} for each node's logs, however small the source is.",
         ]
         lines = [line for fact in [*self.facts, *expected] for line in _wrapped(fact, "", "")]
         for title, findings in (("Differences", self.differences), ("Obstacles", self.obstacles)):

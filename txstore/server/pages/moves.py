@@ -46,7 +46,7 @@ def _card(summary: Summary, check: Check, shows_problem: bool) -> dict[str, obje
     phase = summary.state.phase
     progress = summary.progress
     (sample,) = check.evaluate(MovesPoll([health.move_facts(summary)]), {})
-    problem = "\n".join(status.problems(summary.state, progress))
+    problem = ";\n".join(line.removesuffix(".") for line in status.problems(summary.state, progress))
     if problem and not shows_problem:  # it can quote the key of a row
         problem = "the mover reports a problem, which only users who may read its database can see"
     return {
