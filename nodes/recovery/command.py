@@ -60,6 +60,7 @@ Address = tuple[str, int]
 POLL_S = 0.2
 START_S = 120.0  # the node into which the archive is restored has this long to start
 OFFER = "`txstore recover --offer`"
+JOIN_ANEW = "empty this host's data directory, and run `txstore join`"
 OTHER_WAYS = (
     "Run the command on another survivor, or create a new cluster and run `txstore restore` (docs/how-to/backups.md)."
 )
@@ -253,7 +254,7 @@ class Recovery:
             if leading and ids.is_rebuilt_from(identity.cluster_id, leading.cluster_id):
                 raise Refused(
                     f"The cluster was already rebuilt with n{node}. To finish that, repeat the same `recover` on the"
-                    f" same host, with {OFFER} on the others."
+                    f" same host, with {OFFER} on the others. If it has run since, {JOIN_ANEW}."
                 )
             if leading and not leading.cluster_id.startswith(identity.cluster_id):
                 raise Corrupt("it belongs to another cluster")
@@ -311,7 +312,7 @@ class Recovery:
                 continue
             cluster_id = bytes.fromhex(status["cluster_id"])
             if ids.is_rebuilt_from(cluster_id, identity.cluster_id):
-                raise Refused(f"The cluster was already rebuilt, and runs at {where}: join it as a new host.")
+                raise Refused(f"The cluster was already rebuilt, and runs at {where}: {JOIN_ANEW}.")
             if cluster_id == identity.cluster_id:
                 raise Refused(
                     f"n{status['node']} still answers at {where}. If every group still has a majority, start all nodes"
@@ -404,7 +405,7 @@ class Recovery:
             deadline = time.monotonic() + START_S
             while not self._serves(address, new):
                 if node.poll() is not None or time.monotonic() > deadline:
-                    raise Refused(f"{self._name} does not start:\n{(work / 'log').read_text()[-2_000:]}")
+                    raise Refused(f"{self._name} does not start:\n{(work / 'log').read_text()[-2_000:]}\n{OTHER_WAYS}")
                 time.sleep(POLL_S)
             command = [*self._options.restore_command, f"--cluster={old.cluster_id.hex()}", f"--time={ts}"]
             with tempfile.NamedTemporaryFile(dir=work) as file:
@@ -437,7 +438,9 @@ def _locked(configs: Sequence[Config]) -> Iterator[None]:
             except BlockingIOError:
                 raise Refused(f"{name} is running, or is being recovered: stop it first.") from None
             if config.removed_file.exists():
-                raise Refused(f"{name} was removed from its cluster, which has continued without it.")
+                raise Refused(
+                    f"{name} was removed from its cluster, which has continued without it: use the other survivors."
+                )
         yield
 
 
