@@ -31,6 +31,7 @@ _JSONB = "3802"  # the id of this type, whose constants have nothing between the
 _WORD_PART = re.compile(rb"now|today|tomorrow|yesterday", re.I)
 _ESCAPED_LETTER = re.compile(r"\\u00[4-7]")
 _DELIMITER = re.compile(r"""['"{}()\[\],\x00-\x1f]|\\[tnrf]\B|\\""")
+_QUOTING = re.compile(r'[\\"]')  # the text of an array or a record may have these within a word
 _TIMES = """SELECT FROM unnest(ARRAY[{}]) AS piece
     WHERE txstore_real_pg_input_is_valid(piece, 'timestamptz') OR txstore_real_pg_input_is_valid(piece, 'timetz')"""
 _TESTS_RECORD = "6338"  # the id of jsonb_populate_record_valid
@@ -71,7 +72,8 @@ def has_relative_time(database: EmbeddedDatabase, values: Iterable[object]) -> b
         if isinstance(value, str):
             if _ESCAPED_LETTER.search(value):
                 return True
-            pieces.update(filter(mentions_relative_time, _DELIMITER.split(value)))
+            for text in {value, _QUOTING.sub("", value)}:
+                pieces.update(filter(mentions_relative_time, _DELIMITER.split(text)))
     return bool(pieces and database.connection.rows(_TIMES.format(", ".join(map(quote_literal, pieces)))))
 
 

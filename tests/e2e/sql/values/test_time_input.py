@@ -67,6 +67,8 @@ def test_a_composed_word_beside_an_invalid_time_is_refused(server, database):
         SELECT JSON_VALUE(to_jsonb({NOW}), '$' RETURNING time), JSON_VALUE(doc, '$.at' RETURNING \
             date) FROM texts -- refused
         SELECT reverse(word)::name::time, JSON_VALUE(doc, '$.at' RETURNING date) FROM texts WHERE id = 1 -- refused
+        SELECT JSON_VALUE(to_jsonb('{{n\\ow}}'::text), '$' RETURNING timestamptz[]), JSON_VALUE(doc, '$.at' \
+            RETURNING date) FROM texts -- refused
         INSERT INTO texts VALUES (3, '', '{{"at": "10:00 today"}}')
         SELECT JSON_VALUE(doc, '$.at' RETURNING timestamptz) FROM texts -- refused
     """
