@@ -19,7 +19,7 @@ from txstore.protocol.requests import Request
 from txstore.server.moving import writing
 from txstore.server.moving.access import Access, access_change, closed_creation, mover_statement
 from txstore.server.moving.changes import Change, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import Diverged, MoveError
+from txstore.server.moving.errors import Diverged
 from txstore.server.moving.record import Identity, Record
 from txstore.server.moving.unfit import UnfitTable, UnfitTables, descriptions
 
@@ -525,30 +525,3 @@ def test_every_node_continues_the_sequences_where_the_source_has_left_them(copy,
                 f"SELECT nextval('s.q0'), nextval('s.q1'), nextval('s.q{count - 1}')"
             )
             assert drawn.rows == [[101 + step, 101 + step, 100 + count + step]]
-
-
-@pytest.mark.long
-def test_only_the_given_materialized_views_are_refreshed_and_one_that_fails_is_named(copy):
-    copy.define("""CREATE TABLE t (n int);
-        CREATE VIEW between_them AS SELECT 0 AS n;
-        CREATE MATERIALIZED VIEW a AS SELECT n + 1 AS n FROM between_them WITH NO DATA;
-        CREATE MATERIALIZED VIEW b AS SELECT 2 * n AS n FROM t WITH NO DATA;
-        CREATE MATERIALIZED VIEW failing AS SELECT 1 / (n - 5) FROM t WITH NO DATA;
-        CREATE OR REPLACE VIEW between_them AS TABLE b""")
-    copy.load(copy.watch("t"), [["5"]])
-    writing.refresh_views(copy.cluster, copy.name, ["public.b", "public.a"])
-    assert copy.rows("TABLE a") == [[11]]
-    with pytest.raises(MoveError, match=r"public\.failing: division by zero"):
-        writing.refresh_views(copy.cluster, copy.name, ["public.failing"])
-
-
-def test_the_functions_of_a_materialized_view_may_read_the_copy_but_not_write_it(copy):
-    copy.define("""CREATE TABLE t (n int);
-        CREATE FUNCTION total() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM t';
-        CREATE FUNCTION added() RETURNS int LANGUAGE sql AS 'INSERT INTO t VALUES (1) RETURNING n';
-        CREATE MATERIALIZED VIEW reader AS SELECT total() WITH NO DATA;
-        CREATE MATERIALIZED VIEW writer AS SELECT added() WITH NO DATA""")
-    with pytest.raises(MoveError, match="read-only"):
-        writing.refresh_views(copy.cluster, copy.name, ["reader", "writer"])
-    assert copy.rows("TABLE reader") == [[0]]
-    assert copy.rows("TABLE t") == []

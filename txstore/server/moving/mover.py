@@ -40,17 +40,23 @@ from txstore.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
 from txstore.server.moving.errors import MoveError, SourceUnavailable, UnfitRows, WriteFenceBlocked, is_transient
 from txstore.server.moving.findings import listed
 from txstore.server.moving.follower import Follower
-from txstore.server.moving.materialized_views import ViewCopier, changed_views
+from txstore.server.moving.materialized_views import ViewCopier
 from txstore.server.moving.record import Action, Answer, Identity, Order, Phase, Plan, Progress, Record, State
 from txstore.server.moving.reporter import Reporter
 from txstore.server.moving.rereading import Rereader
-from txstore.server.moving.schema_comparison import SchemaComparison
 from txstore.server.moving.source import catalog, locks, publication, schema_watch, slots, snapshots, views, write_fence
 from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.source.stream import ChangeStream
 from txstore.server.moving.status import MEANINGS, problems
-from txstore.server.moving.verification import Match, MatchingPoint, Verification
-from txstore.server.moving.verify import compare_view
+from txstore.server.moving.verification import (
+    Match,
+    MatchingPoint,
+    Verification,
+    differing_views,
+    known_differences,
+    point_for_source,
+    point_for_store,
+)
 from txstore.server.moving.way_back import WayBack
 
 RETRY_S = 1.0
@@ -415,10 +421,7 @@ class _Attempt:
     def _known_differences(self) -> list[str]:
         """Returns the lines that refuse a cutover, or none if the sides are not known to differ."""
         self._progress.activity = "comparing the schema"
-        comparison = SchemaComparison(self._control, self._cluster, self._database)
-        differences = comparison.differences(dump.now(self._cluster))
-        if tables := self._record.state.differing_tables:
-            differences.append(f"the last `verify` has found other rows in {listed(tables)}")
+        differences = known_differences(self._record, self._control)
         if not differences:
             return []
         return [
@@ -522,15 +525,7 @@ class _Attempt:
             self._enter_for(order, Phase.RETURNING, access_change(self._database, Access.CLOSED))
 
     def _view_warnings(self) -> list[str]:
-        """Compares the materialized views that the source has refreshed since the cutover.
-
-        Nothing but a REFRESH can write one there, and its query may depend on the time or on chance.
-        """
-        ts = self._update_source()
-        with snapshots.open_snapshot(self._mover.source) as snapshot:
-            refreshed = [view.table for view in changed_views(self._record, snapshot) if view.is_populated]
-            sides = (snapshot, self._cluster, self._database, ts)
-            differing = [view for view in refreshed if not compare_view(*sides, view, lambda *_: None).is_equal]
+        differing = differing_views(self._record, self._mover.source, self._update_source())
         warning = f"These materialized views have other rows there than in the store: {listed(differing)}."
         return [one_line(warning)] if differing else []
 
@@ -614,19 +609,12 @@ class _Attempt:
             self._views.copy_from(snapshot)
         except SourceUnavailable:  # a REFRESH has come between, so the next step takes a newer snapshot
             return None
-        ts = dump.now(self._cluster)
-        sequences = catalog.read_sequences(self._control)
-        in_store = {(value.schema, value.name) for value in reading.read_sequences(self._cluster, self._database)}
-        shared = [value for value in sequences if (value.schema, value.name) in in_store]
-        writing.set_sequences(self._cluster, self._database, shared, self._record.guard())
-        return MatchingPoint(snapshot, ts, sequences, reading.read_sequences(self._cluster, self._database))
+        return point_for_store(self._record, self._control, snapshot)
 
     def _match_source_to_store(self, resources: ExitStack) -> MatchingPoint:
         ts = self._update_source()
         snapshot = resources.enter_context(snapshots.open_snapshot(self._mover.source))
-        sequences = reading.read_sequences(self._cluster, self._database)
-        catalog.set_sequences(self._control, sequences, is_strict=False)
-        return MatchingPoint(snapshot, ts, catalog.read_sequences(self._control), sequences)
+        return point_for_source(self._record, self._control, snapshot, ts)
 
     def _cancel_verification(self) -> None:
         if self._verification is not None:

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 import msgspec
 
 from txstore.errors import StoreError, TooLarge
+from txstore.protocol.quoting import quote_literal
 from txstore.server.moving.changes import Change, Row, Table
 from txstore.server.moving.errors import is_transient
 
@@ -125,5 +126,6 @@ def _shown(row: Row, columns: Iterable[str]) -> str:
 def _literal(text: str | None) -> str:
     if text is None:
         return "NULL"
-    beginning = text[:SHOWN_CHARACTERS].replace("'", "''")
-    return f"'{beginning}'" if len(text) <= SHOWN_CHARACTERS else f"'{beginning}…' of {len(text):,} characters"
+    if len(text) <= SHOWN_CHARACTERS:
+        return quote_literal(text)
+    return f"{quote_literal(text[:SHOWN_CHARACTERS] + '…')} of {len(text):,} characters"

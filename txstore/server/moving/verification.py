@@ -14,14 +14,17 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from txstore.errors import StoreError
+from txstore.server.backups import dump
 from txstore.server.backups.terminal import one_line
-from txstore.server.moving import reading
+from txstore.server.moving import reading, writing
 from txstore.server.moving.changes import SequenceValue, Table
 from txstore.server.moving.errors import MoveError, is_transient
+from txstore.server.moving.findings import listed
+from txstore.server.moving.materialized_views import changed_views
 from txstore.server.moving.record import Answer, Order, Progress, Record
 from txstore.server.moving.schema_comparison import SchemaComparison
-from txstore.server.moving.source import catalog
-from txstore.server.moving.source.address import Connection
+from txstore.server.moving.source import catalog, snapshots
+from txstore.server.moving.source.address import Connection, Source
 from txstore.server.moving.verify import Comparison, TableComparison, compare, compare_view
 from txstore.wording import counted
 
@@ -29,7 +32,11 @@ MAX_ROUNDS = 10
 
 
 class MatchingPoint(NamedTuple):
-    """Has the sequences too, since these ignore snapshots. The following side has just been given the other's."""
+    """Has the sequences too, since these ignore snapshots.
+
+    The following side draws no values, and gets the other's only when the writes change sides. So it has just been
+    given them in the same way, and the comparison shows whether they would arrive.
+    """
 
     snapshot: Connection
     ts: int
@@ -39,6 +46,43 @@ class MatchingPoint(NamedTuple):
 
 Match = Callable[[ExitStack], MatchingPoint | None]
 """Finds a matching point, whose snapshot it adds to the stack. It returns None if there is none at present."""
+
+
+def point_for_store(record: Record, control: Connection, snapshot: Connection) -> MatchingPoint:
+    """Gives the source's sequences to the store, which must have the rows of the snapshot."""
+    cluster = record.cluster
+    ts = dump.now(cluster)
+    sequences = catalog.read_sequences(control)
+    in_store = {(value.schema, value.name) for value in reading.read_sequences(cluster, record.database)}
+    shared = [value for value in sequences if (value.schema, value.name) in in_store]
+    writing.set_sequences(cluster, record.database, shared, record.guard())
+    return MatchingPoint(snapshot, ts, sequences, reading.read_sequences(cluster, record.database))
+
+
+def point_for_source(record: Record, control: Connection, snapshot: Connection, ts: int) -> MatchingPoint:
+    """Gives the store's sequences to the source, whose snapshot must have the store's rows at `ts`."""
+    sequences = reading.read_sequences(record.cluster, record.database)
+    catalog.set_sequences(control, sequences, is_strict=False)
+    return MatchingPoint(snapshot, ts, catalog.read_sequences(control), sequences)
+
+
+def known_differences(record: Record, control: Connection) -> list[str]:
+    """Returns the present differences of the schemas, and those of the rows that the last verification has found."""
+    differences = SchemaComparison(control, record.cluster, record.database).differences(dump.now(record.cluster))
+    if tables := record.state.differing_tables:
+        differences.append(f"the last `verify` has found other rows in {listed(tables)}")
+    return differences
+
+
+def differing_views(record: Record, source: Source, ts: int) -> list[Table]:
+    """Compares the materialized views that the source has refreshed since the cutover with the store's at `ts`.
+
+    Nothing but a REFRESH can write one there, and its query may depend on the time or on chance.
+    """
+    with snapshots.open_snapshot(source) as snapshot:
+        refreshed = [view.table for view in changed_views(record, snapshot) if view.is_populated]
+        sides = (snapshot, record.cluster, record.database, ts)
+        return [view for view in refreshed if not compare_view(*sides, view, lambda *_: None).is_equal]
 
 
 class Verification:

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 
 from txstore.client import Cluster
 from txstore.errors import BadRequest
+from txstore.protocol.quoting import quote_literal
 from txstore.server.backups import dump, schema
 from txstore.server.backups.terminal import one_line
 from txstore.server.moving import reading
@@ -273,7 +274,7 @@ def _digest(values: Iterable[str | None]) -> int:
 def _summary(value: str | None) -> _Summary:
     if value is None:
         return _Summary("NULL", 0)
-    text = "'" + value[:SHOWN_CHARACTERS].replace("'", "''") + "'"
+    text = quote_literal(value[:SHOWN_CHARACTERS])
     if len(value) > SHOWN_CHARACTERS:
         text += f"… ({len(value):,} characters)"
     return _Summary(text, _digest([value]))

@@ -33,13 +33,12 @@ from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES, Ad
 from txstore.protocol.requests import Request, Result, Statement, Value
 from txstore.server.moving.access import mover_statement, submit
 from txstore.server.moving.changes import Change, Row, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import Diverged, MoveError, is_outage, is_transient
+from txstore.server.moving.errors import Diverged, is_outage
 from txstore.server.moving.unfit import UnfitTable, UnfitTables, identity_of, is_caused_by_row, is_conflict
 
 TIMEOUT_S = 120.0
 RETRY_S = 1.0
 MAX_DOUBT_S = 1_800.0  # the nodes forget an idempotency key after twice this time (`outcomes_kept_ms`)
-REFRESH_TIMEOUT_S = 6 * 3_600.0  # no transaction may take longer
 BATCH_CHANGES = 1_000  # a shard looks up this many keys at once, and a request may have this many statements
 BATCHES_IN_FLIGHT = 3  # of one table; a worker converts one while the shards write another and commit a third
 CLEARED_ROWS = 4_000  # by one statement
@@ -341,18 +340,6 @@ def set_sequences(cluster: Cluster, database: str, values: list[SequenceValue], 
         states = msgspec.msgpack.encode([(value.last_value, value.is_called) for value in part])
         statements.append(_statement(database, SET_SEQUENCES + names, [states]))
     _commit(cluster, guard, statements)
-
-
-def refresh_views(cluster: Cluster, database: str, views: list[str]) -> None:
-    """Refreshes the materialized views with these SQL names, in this order, and each in its own transaction."""
-    for view in views:
-        refresh = mover_statement(database, f"REFRESH MATERIALIZED VIEW {view}")
-        try:
-            submit(cluster, [refresh], REFRESH_TIMEOUT_S)
-        except StoreError as error:
-            if is_transient(error):
-                raise
-            raise MoveError(f"the store cannot refresh {view}: {error.info.message}") from error
 
 
 # -- statements

@@ -68,10 +68,10 @@ def copy_rows(snapshot: Connection, table: Table) -> Generator[list[str | None]]
                 copy.set_types(["text"] * len(table.columns))
                 yield from map(list, copy.rows())
         else:
-            yield from _selected_rows(snapshot, table)
+            yield from selected_rows(snapshot, table)
 
 
-def _selected_rows(snapshot: Connection, table: Table) -> Iterator[list[str | None]]:
+def selected_rows(snapshot: Connection, table: Table) -> Iterator[list[str | None]]:
     """Reads what the COPY of a table cannot: generated columns, or no column at all. A query needs the owner."""
     text = SQL("CASE num_nulls({0}) WHEN 0 THEN concat({0}) END")
     texts = SQL(", ").join(text.format(Identifier(column)) for column in table.columns).as_string()

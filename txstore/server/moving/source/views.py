@@ -10,7 +10,7 @@ from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import WriteFenceBlocked
 from txstore.server.moving.source.address import Connection, source_errors
 from txstore.server.moving.source.owners import run_as_owner
-from txstore.server.moving.source.snapshots import SnapshotOutdated, _selected_rows
+from txstore.server.moving.source.snapshots import SnapshotOutdated, selected_rows
 
 # The query reads pg_class from the snapshot, while the function sees the present.
 _IS_REPLACED = "SELECT FROM pg_class WHERE oid = %s AND relfilenode <> pg_relation_filenode(oid)"
@@ -29,7 +29,7 @@ def read_rows(snapshot: Connection, view: Table) -> Generator[list[str | None]]:
             raise outdated from None
         if snapshot.execute(_IS_REPLACED, [view.oid]).rowcount:
             raise outdated
-        yield from _selected_rows(snapshot, view)
+        yield from selected_rows(snapshot, view)
 
 
 @source_errors()
