@@ -140,9 +140,11 @@ def test_the_application_gets_the_sources_answers(
     with shop(tmp_path, server, admin, options) as move:
         for name in ("lc_numeric", "lc_time") if "LATIN1" in options else LOCALE_SETTINGS:  # LATIN1 has no euro sign
             admin.execute(f"ALTER DATABASE {move.database} SET {name} = '{locale}'")
+        admin.execute(f"ALTER ROLE CURRENT_USER IN DATABASE {move.database} SET app.tier = 'staff'")
         mover = move.start("start", move.address, "--yes", *(["--convert-encoding"] if "LATIN1" in options else []))
         eventually(lambda: move.phase == Phase.FOLLOWING and move.record.read(Progress).is_alive, mover.output)
         assert "may not read the server's files" in mover.output()
+        assert f"their settings: app.tier of {admin.info.user}." in mover.output()
         at_source, in_store = addresses(move, server)
         expected = answers(at_source, *QUERIES, "SHOW client_encoding")
         move.run("cutover", "--yes")

@@ -123,8 +123,14 @@ class SettingsPlan:
         session.set_initial("datestyle", self.settings.get("datestyle", "ISO"))
         built_in = {role.name for id, role in roles.current().items() if id < FIRST_USER}
         self.by_role: dict[str, dict[str, str]] = {}
+        self._of_superusers: list[str] = []
         for role in role_names:
-            if (user := name_of(role)) is None or user in built_in:
+            if (user := name_of(role)) is None:
+                continue
+            if user in built_in:
+                self._of_superusers += [
+                    f"{name} of {role}" for name in source.by_role.get(role, {}) if is_decisive(name)
+                ]
                 continue
             own = {name: _canonical(name, text, session) for name, text in source.by_role.get(role, {}).items()}
             if "role" in own:  # no user of the store may become a superuser in this way
@@ -162,7 +168,7 @@ class SettingsPlan:
         return findings
 
     def notes(self) -> list[Finding]:
-        """Returns the settings that are left out, of which none changes a result, and says if some are unknown."""
+        """Returns the settings that are left out, and says if some may be unknown."""
         left_out = [
             f"{name} of {role}" if role else name
             for role, name, value in self.assignments()
@@ -170,6 +176,9 @@ class SettingsPlan:
         ]
         problem = f"The store does not take these settings of the database or its roles: {listed(left_out)}."
         notes = [Finding(problem, "They change no result, so the application needs nothing.")] if left_out else []
+        if self._of_superusers:
+            problem = f"Superusers are not copied, and neither are their settings: {listed(self._of_superusers)}."
+            notes.append(Finding(problem, "If the application logs in as one, give them to its user in the store."))
         return notes if self._source.sees_files else [*notes, _UNREAD_FILES]
 
     def statements(self, database: str) -> list[str]:
