@@ -32,13 +32,10 @@ def _with_iso_date(text: str, date_style: str) -> str:
     match = _NUMERIC_DATE.fullmatch(text)
     if match is None:
         return text
-    first, _, second, third, rest = match.groups()
-    if len(first) > 2 or date_style.endswith("YMD"):
-        year, month, day = first, second, third
-    elif date_style.endswith("DMY"):
-        year, month, day = third, second, first
-    else:
-        year, month, day = third, first, second
+    fields = [match[1], match[3], match[4]]
+    rest = match[5]
+    order = "YMD" if len(fields[0]) > 2 else date_style[-3:] or "MDY"
+    year, month, day = [fields[order.index(letter)] for letter in "YMD"]
     if len(year) <= 2 and not rest.endswith("BC"):
         year = str(_FIRST_SHORT_YEAR + (int(year) - _FIRST_SHORT_YEAR) % 100)
     return f"{year:0>4}-{month}-{day}{rest}"

@@ -138,7 +138,7 @@ def of_source(conn: Connection) -> Behavior:
             movers_own.add(name.lower())
     of_database = by_role.pop("")
     ((sees_files,),) = conn.execute(_SEES_FILES)
-    in_files = dict(conn.execute(_FILE_SETTINGS).fetchall()) if sees_files else {}
+    in_files: dict[str, str] = dict(conn.execute(_FILE_SETTINGS).fetchall()) if sees_files else {}
     of_server, hidden = _server_settings(conn, in_files, movers_own)
     return Behavior(
         _locale(conn),
