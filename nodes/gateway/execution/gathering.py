@@ -10,7 +10,7 @@ result and the writes that it amounts to.
 
 Every read belongs to the transaction. So the statement is serializable without lock rules of its own.
 
-The event loop evaluates common statements itself (bound_plans.py), and leaves them to PostgreSQL if that fails.
+The event loop evaluates common statements itself (inline_plans.py), and leaves them to PostgreSQL if that fails.
 
 A statement is tried in memory first. If it *overflows*, because its rows are too many for that, it starts over on the
 node's cached tables (table_cache.py), or else through temporary files (`ExternalExecutor`).
@@ -38,8 +38,8 @@ from nodes.core.limits import is_overflow
 from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.authorization.cursors import seal, unseal
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.gateway.execution.bound_plans import run_inline_plan
 from nodes.gateway.execution.effects import earlier_effects, record_effects
+from nodes.gateway.execution.inline_plans import run_inline_plan
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import (
@@ -189,7 +189,7 @@ class GatherExecutor:
                 cache.record_large_read(bound.text, [stored.table for stored in self._plan.tables], reads.user)
 
     async def _in_memory(self) -> GatherResult | None:
-        """Runs the statement by its bound plan, or else in PostgreSQL without temporary files.
+        """Runs the statement by its inline plan, or else in PostgreSQL without temporary files.
 
         Returns None after an overflow, which leaves no writes behind. Raises IndexUnusable instead if the shards can
         run the statement.

@@ -19,7 +19,7 @@ from nodes.core.limits import may_run_inline
 from nodes.gateway.dispatch.reads import ReadMode, Rows
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import SnapshotAccess
-from nodes.gateway.execution.bound_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
+from nodes.gateway.execution.inline_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
 from nodes.gateway.execution.isolation import Search
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
@@ -282,7 +282,7 @@ class ReadRun:
         self.begun_us = gateway.host.env.clock_us()
         self._done: Future[None] = Future()
         self._by_shard: Rows | None = None  # the shards' answers, if they have run the statement themselves
-        self._selected: list[list[Value]] | None = None  # the rows of a bound plan
+        self._selected: list[list[Value]] | None = None  # the rows of an inline plan
 
     def start(self, deadline: int) -> Future[None]:
         """Sends the read. The future ends without an error when it has its rows or has declined."""
@@ -299,7 +299,7 @@ class ReadRun:
         self._done.resolve()
 
     async def _select(self, gathered: GatherStatement, deadline: int) -> None:
-        """Runs the bound plan. A large read declines, so that the general way can tell the table cache of it."""
+        """Runs the inline plan. A large read declines, so that the general way can tell the table cache of it."""
         gateway = self._gateway
         access = SnapshotAccess(gateway.reads, self._user)
         access.mode = ReadMode.MULTI_ROUND

@@ -14,7 +14,7 @@ from functools import partial
 
 from nodes.core.limits import bytes_of
 from nodes.gateway.execution.access import LockingAccess
-from nodes.gateway.execution.bound_plans import finished_run
+from nodes.gateway.execution.inline_plans import finished_run
 from nodes.gateway.execution.known_statements import KnownStatement
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
@@ -57,7 +57,7 @@ class StepRun:
             await self._give_back(bound.gathered)
 
     async def _evaluate(self, access: LockingAccess, deadline: int) -> None:
-        """Runs the only fragment or the bound plan, and sets `rows`. Any StoreError makes the run decline."""
+        """Runs the only fragment or the inline plan, and sets `rows`. Any StoreError makes the run decline."""
         bound = self.bound
         if bound.gathered is None:
             ((number, fragment),) = bound.fragments.items()
@@ -72,7 +72,7 @@ class StepRun:
             raise NeedsPostgres("the event loop cannot encode its rows")
 
     async def _run_inline_plan(self, access: LockingAccess, gathered: GatherStatement, deadline: int) -> ShardRows:
-        """Runs the bound plan, and the checks of constraints that are due."""
+        """Runs the inline plan, and the checks of constraints that are due."""
         gateway = self._gateway
         reads = ShardReads(gateway.statements, access, self._user, deadline)
         reads.rely_on_plan(self.bound)
@@ -81,7 +81,7 @@ class StepRun:
         with gateway.sequences.inherit_priority(sequences, access) if sequences else nullcontext():
             run = await finished_run(gateway, reads, context, self.bound, gathered)
         if run is None:
-            raise NeedsPostgres("its bound plan has fallen back")
+            raise NeedsPostgres("its inline plan has fallen back")
         await reads.validate_plan()
         if run.checks and (due := access.defer(run.checks, gathered)):
             await reads.check(due)

@@ -355,7 +355,7 @@ class SequenceRanges:
         for position, (sequence, count) in enumerate(self._plan.sequences):
             if count == 0:  # the statement only looks at the sequence
                 self.starts[position] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
-            elif self._drawn:  # its bound plan has taken the values
+            elif self._drawn:  # its inline plan has taken the values
                 self.starts[position] = self._drawn[position]
                 self._counts[position] = count
             elif sequence.id in self._unused:  # an earlier run has left them

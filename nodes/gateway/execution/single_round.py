@@ -1,7 +1,7 @@
-"""Lets one attempt run and commit a bound INSERT or UPDATE, without steps (docs/architecture/sql.md#inline-plans).
+"""Lets one attempt run and commit an inline INSERT or UPDATE, without steps (docs/architecture/sql.md#inline-plans).
 
 A write with indexes or foreign keys usually takes several rounds, and then one more to prepare. If it is the only
-statement of a one-shot request and has a bound plan (bound_plans.py), all can travel with the prepare:
+statement of a one-shot request and has an inline plan (inline_plans.py), all can travel with the prepare:
 
 - An INSERT sends its rows, their index entries, and the locking reads of their parents. The gateway proposes the commit
   only if the votes show all parents.
@@ -16,7 +16,7 @@ from functools import partial
 
 import msgspec
 
-from nodes.gateway.execution.bound_plans import VALUE_ERRORS, as_result, draw, drawn_values
+from nodes.gateway.execution.inline_plans import VALUE_ERRORS, as_result, draw, drawn_values
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import plan_check, with_grants
 from nodes.gateway.execution.statements import Rows, decoded, try_inline

@@ -429,7 +429,7 @@ def _merge_inline(bound_statements: list[BoundStatement], rows: Rows) -> Results
 
 
 def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
-    """Evaluates a part of a bound plan over `size` bytes. Returns None if it fails or is too much for the loop."""
+    """Evaluates a part of an inline plan over `size` bytes. Returns None if it fails or is too much for the loop."""
     if size > MAX_MERGED_BYTES:
         return None
     try:

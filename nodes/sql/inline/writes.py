@@ -5,7 +5,7 @@
     ChangeRun    search the rows, and compute the new ones ─┘
 
 The operators are built once for each plan. A run serves one execution, and only returns fragments, which
-nodes/gateway/execution/bound_plans.py sends. A *step* is one round of such fragments within a transaction.
+nodes/gateway/execution/inline_plans.py sends. A *step* is one round of such fragments within a transaction.
 
 *Invariant*: a run writes the rows that PostgreSQL would. Otherwise it raises one of `evaluation.FALLBACKS`, or a shard
 refuses its step, and PostgreSQL evaluates the statement instead.

@@ -1,6 +1,6 @@
-"""Sends the rounds of a bound plan to the shards (nodes/sql/inline/).
+"""Sends the rounds of an inline plan to the shards (nodes/sql/inline/).
 
-A *bound plan* lets the gateway's event loop evaluate a small gathered statement itself, without a worker process and
+An *inline plan* lets the gateway's event loop evaluate a small gathered statement itself, without a worker process and
 PostgreSQL. gathering.py and the known statements try it first. It *falls back* to PostgreSQL if it fails, takes too
 long, or meets a value that only PostgreSQL can judge.
 
@@ -35,7 +35,7 @@ from txstore.errors import ConstraintViolation, SnapshotTooOld, StoreError, inte
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import Result
 
-SAVEPOINT = "bound plan".ljust(64)  # no client can use so long a name
+SAVEPOINT = "inline plan".ljust(64)  # no client can use so long a name
 # A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
 MAX_FALLBACKS = 3
 RETRY_EVERY = 16
@@ -48,7 +48,7 @@ VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
 async def run_inline_plan(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> GatherResult | None:
-    """Runs the statement by its bound plan. Returns None if it has none, or if that falls back.
+    """Runs the statement by its inline plan. Returns None if it has none, or if that falls back.
 
     The caller runs or defers the result's `checks`.
     """
@@ -65,8 +65,9 @@ async def finished_run(
     """Works like `run_inline_plan`, but returns the finished run, whose rows are not encoded."""
     plan = None if bound.is_explained or gathered.page is not None else gathered.plan.inline_plan
     access = reads.access
-    # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). A bound SELECT
-    # cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may lack.
+    # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). An inline
+    # SELECT cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may
+    # lack.
     in_snapshot = reads.searches is not None
     run: PlanRun | None = None
     if isinstance(plan, InlineSelect) and not in_snapshot:
@@ -83,9 +84,9 @@ async def finished_run(
 
 
 async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:
-    """Returns the rows of a SELECT that has a bound plan, or None if that falls back."""
+    """Returns the rows of a SELECT that has an inline plan, or None if that falls back."""
     plan = gathered.plan.inline_plan
-    assert isinstance(plan, InlineSelect), "a known read has a bound plan"
+    assert isinstance(plan, InlineSelect), "a known read has an inline plan"
     run = await _search(reads, plan, SelectRun(plan, gathered, context))
     return None if run is None else run.result
 
@@ -109,7 +110,7 @@ async def _insert(
     gathered: GatherStatement,
     plan: InlineInsert,
 ) -> PlanRun | None:
-    """Draws the values of the sequences, and runs a bound INSERT. Returns None after a fallback.
+    """Draws the values of the sequences, and runs an inline INSERT. Returns None after a fallback.
 
     With ON CONFLICT DO NOTHING, the first run assumes that all rows are new. Only if it meets a duplicate does a second
     run look for the conflicts first, which takes one more step.
@@ -185,7 +186,7 @@ async def draw(
 
 
 def drawn_values(gathered: GatherStatement) -> list[Effect]:
-    """Returns the last value that a bound INSERT has taken from each sequence, in the order of its draws."""
+    """Returns the last value that an inline INSERT has taken from each sequence, in the order of its draws."""
     plan = gathered.plan
     effects = list[Effect]()
     draws = plan.inline_plan.draws if isinstance(plan.inline_plan, InlineInsert) else []
@@ -198,7 +199,7 @@ def drawn_values(gathered: GatherStatement) -> list[Effect]:
 
 
 def as_result(bound: BoundStatement, returned: ShardRows) -> Result:
-    """Turns the rows of a bound plan into the client's Result, as if one shard had returned them."""
+    """Turns the rows of an inline plan into the client's Result, as if one shard had returned them."""
     try:
         return merge(bound, {0: returned})
     except StoreError:
