@@ -4,8 +4,8 @@ That database is the store itself, reached through its SQL server, so it needs n
 other databases (decisions.py) is inserted into its transaction, and takes effect when that commits. An SQL session may
 not write decisions. So this program's Python client attaches to the session's open transaction, and inserts it there.
 
-A session that only holds advisory locks has no such transaction. Then their leases fence the decision, and the session
-keeps the locks until the other databases have committed.
+A session that only holds advisory locks has no such transaction. Then their leases are the decision's lock fence, and
+the session keeps the locks until the other databases have committed.
 """
 
 from __future__ import annotations
