@@ -19,7 +19,7 @@ the keys that it looks for there may be secrets, which a lock would give away. S
 snapshot, without locks. Only the keys of a run that has found all its rows there are locked.
 
 *Invariant*: a run counts only if it had every row that its statements could have found, and none that SKIP LOCKED has
-only *peeked* at, which means read without a lock. All reads belong to the transaction, so the statement has the same
+only read without a lock. All reads belong to the transaction, so the statement has the same
 isolation as any other.
 See docs/architecture/sql.md#functions-and-triggers.
 """
@@ -63,7 +63,7 @@ TIMEOUT_GROWTH = 64
 MAX_NARROW_RUNS = 16  # after this many runs have found new rows, later ones read whole tables
 MAX_FOOTPRINTS = 2_000
 MAX_ANTICIPATED_BYTES = 256 << 10  # of the rows that a statement reads before its first run
-SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more rows than its LIMIT
+SPARE_ROWS = 32  # SKIP LOCKED reads this many more rows than its LIMIT
 
 
 class _Preview(NamedTuple):
@@ -104,7 +104,8 @@ class CodeExecutor(ExternalExecutor):
         self.replay: list[Replayed] = []
         self._lock_timeout_ms = access.session.lock_timeout_ms if isinstance(access, LockingAccess) else 0
         self._known: set[bytes] = set()  # the hashes of the scans that are read; `Discovery.known` may be reset to it
-        self._peeked: dict[int, tuple[Scan, list[bytes]]] = {}  # the rows that SKIP LOCKED could choose in the last run
+        # This has the rows that SKIP LOCKED could choose in the last run.
+        self._unlocked: dict[int, tuple[Scan, list[bytes]]] = {}
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
         self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
@@ -231,9 +232,9 @@ class CodeExecutor(ExternalExecutor):
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
         rows = [list(table_rows) for table_rows in self._rows]
-        self._peeked = dict(self._discovery.peeked)
-        for table, (_, peeked) in self._peeked.items():
-            rows[table] = peeked + rows[table]  # the later version of a row counts
+        self._unlocked = dict(self._discovery.unlocked)
+        for table, (_, unlocked) in self._unlocked.items():
+            rows[table] = unlocked + rows[table]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
         work.marked_tables = list(self._row_marks)
@@ -292,7 +293,7 @@ class CodeExecutor(ExternalExecutor):
             self._refuse_closed_database()
         notifies = any(effect.kind == EffectKind.NOTIFY for effect in outcome.effects)
         self._require_writing(run.writes or (notifies and not self._gathered.session))
-        if self._end_peeking():
+        if self._end_unlocked_reads():
             return True
         await self._lock_marked(outcome, self._rows)
         with self._inherit_priority():
@@ -337,21 +338,21 @@ class CodeExecutor(ExternalExecutor):
         if (refusal := write_refusal(database, context, self._plan.changed_names)) is not None:
             raise refusal
 
-    def _end_peeking(self) -> bool:
+    def _end_unlocked_reads(self) -> bool:
         """Returns whether SKIP LOCKED needs another run.
 
-        If it has got too few rows from the first ones that it peeked at, the next run peeks at all free rows. Otherwise
-        a last run follows without the peeked rows, so that the result rests only on locked ones.
+        If it has got too few rows from the first ones that it has read, the next run reads all free rows. Otherwise
+        a last run follows without the unlocked rows, so that the result rests only on locked ones.
         """
         discovery = self._discovery
         wanted = self._wanted
         self._wanted = {}
-        if any(count > 0 or table not in discovery.peeked for table, count in wanted.items()):
+        if any(count > 0 or table not in discovery.unlocked for table, count in wanted.items()):
             discovery.offers_all_rows = True
             return True
-        peeked = discovery.peeked
-        discovery.peeked = {}
-        return bool(peeked)
+        unlocked = discovery.unlocked
+        discovery.unlocked = {}
+        return bool(unlocked)
 
     async def _finish(self, run: CodeResult) -> GatherResult:
         """Takes the run that counts: raises its error, or writes its changes and defers its triggers."""
@@ -457,7 +458,7 @@ class CodeExecutor(ExternalExecutor):
         if run.may_have_secret_keys and await self._preview_reads(run):
             return True
         preview = self._drop_previews()
-        if run.chosen and not await self._lock_peeked(run.chosen):
+        if run.chosen and not await self._lock_candidates(run.chosen):
             if preview is not None:  # losing a race for a row must not lead to whole tables
                 self._narrow_runs = preview.narrow_runs
             return True
@@ -511,7 +512,7 @@ class CodeExecutor(ExternalExecutor):
         self._preview = preview
         self._count_run(self._has_new_rows)
         self._discovery.known = self._known
-        self._discovery.peeked = self._peeked  # SKIP LOCKED has locked none of the rows that it has chosen
+        self._discovery.unlocked = self._unlocked  # SKIP LOCKED has locked none of the rows that it has chosen
         # The scans before a failed lock have all their rows, so a handler gets its error again while it finds its own.
         if not run.is_complete:
             self._forget_lock_errors()
@@ -591,7 +592,7 @@ class CodeExecutor(ExternalExecutor):
             for number, fetched in zip(numbers, await self._add_rows(plans), strict=True):
                 if fetched is not None:
                     by_scan[number] = fetched
-                    self._add_peeked(number, fetched)
+                    self._offer_unlocked(number, fetched)
                 if fetched is None or fetched.packed:
                     with_rows.append(number)
         return with_rows
@@ -603,7 +604,7 @@ class CodeExecutor(ExternalExecutor):
         plan: ReadPlan = await self._reads.compute(locate)
         return plan
 
-    async def _lock_peeked(self, plans: list[ReadPlan]) -> bool:
+    async def _lock_candidates(self, plans: list[ReadPlan]) -> bool:
         """Locks the rows that SKIP LOCKED has chosen. Returns whether it has got any row, and none has changed.
 
         Otherwise the scans of this run stay unread, and so do not count as known. A changed row may have other partners
@@ -616,8 +617,8 @@ class CodeExecutor(ExternalExecutor):
             total += count
             if (table := self._position(plan.table.id)) in self._wanted:
                 self._wanted[table] -= count
-            _, peeked = self._peeked[table]
-            if fetched is None or await self._reads.compute(NewRows(plan.table, peeked, fetched.packed)):
+            _, unlocked = self._unlocked[table]
+            if fetched is None or await self._reads.compute(NewRows(plan.table, unlocked, fetched.packed)):
                 has_changed = True
         if has_changed:
             self._known = set()
@@ -626,20 +627,20 @@ class CodeExecutor(ExternalExecutor):
         self._discovery.known = self._known
         return False
 
-    def _add_peeked(self, number: int, fetched: Fetched) -> None:
-        """Offers the next run the free rows that a scan with SKIP LOCKED has peeked at."""
+    def _offer_unlocked(self, number: int, fetched: Fetched) -> None:
+        """Offers the next run the free rows that a scan with SKIP LOCKED has read without locks."""
         scan = self._plan.scans[number]
-        peeked = self._discovery.peeked
+        unlocked = self._discovery.unlocked
         is_offered = scan.wait == WaitPolicy.SKIP_LOCKED and self._unlocked_reads is None
         if is_offered and fetched.packed and scan.table not in self._complete:
-            earlier = peeked[scan.table][1] if scan.table in peeked else []
-            peeked[scan.table] = scan, earlier + fetched.packed
+            earlier = unlocked[scan.table][1] if scan.table in unlocked else []
+            unlocked[scan.table] = scan, earlier + fetched.packed
             self._has_new_rows = True
             if fetched.is_truncated:
                 self._wanted[scan.table] = scan.first_count
 
     async def _add_rows(self, plans: list[ReadPlan]) -> list[Fetched | None]:
-        """Carries out the reads, and keeps their rows for the next run, except those that were only peeked at.
+        """Carries out the reads, and keeps their rows for the next run, except those that were read without locks.
 
         Returns the rows of each read, or None for one whose whole table is in temporary files.
         """
@@ -705,7 +706,7 @@ class CodeExecutor(ExternalExecutor):
         if table not in self._complete:
             self._is_external = self._has_new_rows = True
             self._rows[table].clear()
-            self._discovery.peeked.pop(table, None)
+            self._discovery.unlocked.pop(table, None)
             await self._write_table_to_files(table)
 
     def _position(self, id: int) -> int:
@@ -714,7 +715,7 @@ class CodeExecutor(ExternalExecutor):
 
 
 def _without_locks(plan: ReadPlan) -> ReadPlan:
-    """Returns the read plan for a snapshot. One that peeks takes no locks anyway."""
+    """Returns the read plan for a snapshot. One that defers its locks takes none anyway."""
     if plan.context.defers_locks:
         return plan
     fallback = None if plan.fallback is None else _without_locks(plan.fallback)

@@ -15,7 +15,7 @@ The event loop evaluates common statements itself (inline_plans.py), and leaves 
 A statement is tried in memory first. If it *overflows*, because its rows are too many for that, it starts over on the
 node's cached tables (table_cache.py), or else through temporary files (`ExternalExecutor`).
 
-SKIP LOCKED is the exception to the locking of reads. Its scans only *peek* at the rows that are free, and PostgreSQL
+SKIP LOCKED is the exception to the locking of reads. Its scans read the free rows without locking them, and PostgreSQL
 chooses among them. Those that it has locked are then locked on their shards, before any write. If one is taken or
 changed, all begins again.
 
@@ -80,7 +80,7 @@ OUT_OF_SPACE = ("53100", "53400")  # disk_full and configuration_limit_exceeded
 
 
 class _RetrySkipLocked(Exception):
-    """Signals that SKIP LOCKED must peek again, at `growth` times as many rows. Nothing was written."""
+    """Signals that SKIP LOCKED must read again, `growth` times as many rows. Nothing was written."""
 
     def __init__(self, growth: int) -> None:
         self.growth = growth
@@ -499,7 +499,7 @@ class GatherExecutor:
                     raise concurrent_update()
 
     def _searched_tables(self) -> set[int]:
-        """Returns the tables whose rows the statement has searched, and not just peeked at."""
+        """Returns the tables whose rows the statement has searched, and not just read for SKIP LOCKED."""
         return {scan.table for scan in self._plan.scans if scan.wait != WaitPolicy.SKIP_LOCKED}
 
     def _locking_context(self, table: int) -> ReadContext:
@@ -596,8 +596,8 @@ class GatherExecutor:
     async def _lock_chosen(self, outcome: GatherResult, scans: dict[int, Fetched]) -> None:
         """Locks the rows that SKIP LOCKED has chosen.
 
-        Raises _RetrySkipLocked if it has peeked at too few, or if one of them is taken or has changed. A row has
-        changed if the bytes that the locking read returns are not among those that were peeked at.
+        Raises _RetrySkipLocked if it has read too few, or if one of them is taken or has changed. A row has
+        changed if the bytes that the locking read returns are not among those that were read without locks.
         """
         plan = self._plan
         top_n = self._plan.top_n
@@ -606,7 +606,9 @@ class GatherExecutor:
             raise _RetrySkipLocked(LIMIT_GROWTH)
         if self._bound.is_explained:
             return
-        seen = {plan.scans[number].table: set(peeked.untruncated or peeked.packed) for number, peeked in scans.items()}
+        seen = {
+            plan.scans[number].table: set(unlocked.untruncated or unlocked.packed) for number, unlocked in scans.items()
+        }
         fetched = await self._reads.fetch([read_plan for _, read_plan in outcome.locked.values()])
         for (table, (count, _)), locked in zip(outcome.locked.items(), fetched, strict=True):
             if len(seen[table].intersection(locked.packed)) < count:

@@ -309,7 +309,7 @@ class ShardReads:
     async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
         """Runs the fragments of the read plans, in one round if possible.
 
-        SKIP LOCKED peeks at the latest rows beside searches of the snapshot, which takes a round of its own.
+        SKIP LOCKED reads the latest rows beside searches of the snapshot, which takes a round of its own.
         """
         searches = [plan for plan in plans if plan.context.at_snapshot]
         if len(searches) in (0, len(plans)):

@@ -376,9 +376,9 @@ class Evaluation:
             locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
                 loader.restore_hidden_keys(table, locked, self._rows[scan.table])
-            peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
+            offered = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
             chosen = {rows.key_of(table, fetched.row) for fetched in locked}
-            keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
+            keys = [key for row in offered if (key := rows.key_of(table, row)) in chosen]
             outcome.locked[scan.table] = len(keys), self._locking_read(scan, keys)
 
     def _locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:

@@ -124,7 +124,7 @@ class ExternalEvaluation(Evaluation):
             script.append(f"DECLARE {_SECRET}old_rows{at} NO SCROLL CURSOR FOR {all_rows}")
         for scan in plan.skip_locked_scans:
             query = f"SELECT ctid FROM {tables[scan.table].sql_name}"
-            script.append(f"DECLARE {_SECRET}peeked{scan.table} NO SCROLL CURSOR FOR {query}")
+            script.append(f"DECLARE {_SECRET}unlocked{scan.table} NO SCROLL CURSOR FOR {query}")
         self._connection.run("; ".join([*script, self._session_sql()]), list(map(self._copy_data, range(len(tables)))))
         return []
 
@@ -149,7 +149,7 @@ class ExternalEvaluation(Evaluation):
             table = self._plan.tables[scan.table].table
             for batch in self._batches(scan.table):
                 ctids = [
-                    ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM {_SECRET}peeked{scan.table}")
+                    ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM {_SECRET}unlocked{scan.table}")
                 ]
                 query = f"SELECT ctid FROM {table.sql_name} WHERE ctid = ANY({_array(ctids)}) AND xmax = '0'"
                 untouched = {ctid for (ctid,) in self._connection.rows(f"SET LOCAL enable_seqscan = off; {query}")}

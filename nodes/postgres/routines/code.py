@@ -104,7 +104,7 @@ class Discovery(msgspec.Struct, array_like=True):
     may_write: bool
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
-    peeked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
+    unlocked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
     probed: set[str] = set()  # see nested_privileges.py
     offers_all_rows: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
     reads_whole_tables: bool = False  # too many runs have found new rows, so scans ignore their conditions
@@ -418,7 +418,7 @@ class _Run(Evaluation):
         connection = self._database.connection
         discovery = self._discovery
         sql = self._firing_sql() if discovery.events else sql
-        free = self._select_all(list(discovery.peeked), "")
+        free = self._select_all(list(discovery.unlocked), "")
         settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
         reuses_plans = discovery.omits_details and not isinstance(self._recorder, ReplayRecorder)
         settings |= {"debug_print_plan": "on", "plan_cache_mode": "auto" if reuses_plans else "force_custom_plan"}
@@ -511,8 +511,8 @@ class _Run(Evaluation):
 
     def _end_code(self, ending: str, free: list[Result]) -> None:
         """Runs `ending`, which switches the reports off, and opens the closed tables. Then it notes the sequences
-        that the code has used, and moves the rows that SKIP LOCKED has chosen from `peeked` to the outcome. `free` has
-        the rows of these tables from before the run.
+        that the code has used, and moves the rows that SKIP LOCKED has chosen from `unlocked` to the outcome. `free`
+        has the rows of these tables from before the run.
         """
         connection = self._database.connection
         try:
@@ -523,17 +523,17 @@ class _Run(Evaluation):
         if self._guard.closed_ids:
             self._aside(f"CALL txstore_reopen_tables({_ids(self._guard.closed_ids)}); SELECT")
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
-        peeked = self._discovery.peeked
-        self._discovery.peeked = {}
-        touched = {} if self._recorder.changes_schema else self._touched(list(peeked), free)
-        for at, (scan, packed) in peeked.items():
+        unlocked = self._discovery.unlocked
+        self._discovery.unlocked = {}
+        touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
+        for at, (scan, packed) in unlocked.items():
             table = self._plan.tables[at].table
             candidates = {rows.key_of(table, row): row for row in rows.unpack(table, packed)}
             keys = [rows.key_of(table, row) for row in rows.unpack(table, [touched[at]] if at in touched else packed)]
             if chosen := [key for key in keys if candidates.pop(key, None) is not None]:
                 self._outcome.chosen.append(self._locking_read(scan, chosen))
             if candidates:
-                self._discovery.peeked[at] = scan, [rows.pack(list(candidates.values()))]
+                self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
 
     def _cannot_count(self) -> bool:
         """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if
