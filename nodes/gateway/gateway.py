@@ -97,7 +97,7 @@ class Gateway(Services):
         self.statistics = self.statements.statistics
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host, catalog)
-        self.footprints = {}
+        self.execution_profiles = {}
         self.large_writes = deque(maxlen=MAX_IN_FLIGHT_PER_USER)
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)

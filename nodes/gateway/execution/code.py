@@ -9,10 +9,10 @@ statements have made. For example, a function reads an order and then its custom
 reports the scan for the order. The second has the order, and reports the scan for the customer. The third finds all
 that it looks for, so its result and its writes count.
 
-A statement's *footprint* is what the gateway remembers of its last execution: the tables that it wrote, and the values
-that it drew from sequences. A write by key that has a footprint begins with its own rows. If its triggers have read no
-rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit trigger
-takes one run.
+A statement's *execution profile* is what the gateway remembers of its last execution: the tables that it wrote, and the
+values that it drew from sequences. A write by key that has a profile begins with its own rows. If its triggers have
+read no rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit
+trigger takes one run.
 
 A run that lacks rows may take a branch that the real one does not take. If it has rows that its caller may not read,
 the keys that it looks for there may be secrets, which a lock would give away. So its reads are first *previewed* in a
@@ -41,7 +41,7 @@ from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
-from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, Footprint
+from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, ExecutionProfile
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.access import write_refusal
@@ -61,7 +61,7 @@ from txstore.protocol.roles import ADMIN
 FIRST_TIMEOUT_MS = 1_000
 TIMEOUT_GROWTH = 64
 MAX_NARROW_RUNS = 16  # after this many runs have found new rows, later ones read whole tables
-MAX_FOOTPRINTS = 2_000
+MAX_PROFILES = 2_000
 MAX_ANTICIPATED_BYTES = 256 << 10  # of the rows that a statement reads before its first run
 SPARE_ROWS = 32  # SKIP LOCKED reads this many more rows than its LIMIT
 
@@ -122,15 +122,15 @@ class CodeExecutor(ExternalExecutor):
             self._limit_lock_waits(0)
 
     async def _run_at_any_size(self) -> GatherResult:
-        """Repeats the run until one counts, writes its changes, and remembers the statement's footprint."""
+        """Repeats the run until one counts, writes its changes, and remembers the statement's profile."""
         try:
             work = self._work(True, self._bound.is_explained, b"")
             has_files = False
-            key = self._footprint_key()
-            footprints = self._gateway.footprints
-            self._discovery.footprint = footprint = footprints.get(key)
-            if footprint is not None:
-                await self._anticipate(footprint)
+            key = self._profile_key()
+            profiles = self._gateway.execution_profiles
+            self._discovery.profile = profile = profiles.get(key)
+            if profile is not None:
+                await self._anticipate(profile)
             while True:
                 run = await self._run_once(work)
                 has_files = has_files or run.result.spooled_pages > 0
@@ -138,10 +138,10 @@ class CodeExecutor(ExternalExecutor):
                     if work.spool is not None and not has_files:
                         self._spools.pop()  # no run has made the directory, so there is nothing to delete
                     outcome = await self._finish(run)
-                    if key and run.footprint is not None:
-                        footprints[key] = self._with_draws(run.footprint, footprint, outcome)
-                        if len(footprints) > MAX_FOOTPRINTS:
-                            del footprints[next(iter(footprints))]
+                    if key and run.profile is not None:
+                        profiles[key] = self._with_draws(run.profile, profile, outcome)
+                        if len(profiles) > MAX_PROFILES:
+                            del profiles[next(iter(profiles))]
                     return outcome
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
@@ -152,11 +152,11 @@ class CodeExecutor(ExternalExecutor):
             if self._is_external:
                 self._gateway.spool.delete(self._directory)
 
-    async def _anticipate(self, footprint: Footprint) -> None:
-        """Reads the statement's own rows, and takes the values that the footprint predicts, before the first run.
+    async def _anticipate(self, profile: ExecutionProfile) -> None:
+        """Reads the statement's own rows, and takes the values that the profile predicts, before the first run.
 
         Its *own* rows are those that it names by key, as opposed to those that its triggers look for. PostgreSQL has
-        not checked the role's privileges yet. But the statement has a footprint only if it has succeeded with this role
+        not checked the role's privileges yet. But the statement has a profile only if it has succeeded with this role
         and this catalog, so it may lock these rows.
         """
         row_count = 1
@@ -168,12 +168,12 @@ class CodeExecutor(ExternalExecutor):
                 return
             self._rows[scan.table].update(dict.fromkeys(fetched[0].packed))
             row_count = sum([batch.row_count for batch in fetched[0].batches])
-        if not footprint.is_steady or not footprint.draws or not row_count:
+        if not profile.is_steady or not profile.draws or not row_count:
             return
         # The rows are locked first, so that statements on the same row get their values in the order in which they run.
         await self._lock_marked(GatherResult(), self._rows)
         planned = [sequence.id for sequence, _ in self._plan.sequences]
-        entries = [self._gateway.catalog.table_of(id) for id in footprint.draws if id not in planned]
+        entries = [self._gateway.catalog.table_of(id) for id in profile.draws if id not in planned]
         expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]  # -1: the count is unknown
         self._plan = self._gathered.plan = replace(self._plan, sequences=self._plan.sequences + expected)
         self._gathered.entries = self._gathered.entries + [
@@ -182,14 +182,16 @@ class CodeExecutor(ExternalExecutor):
         self._has_guessed = True
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-            await ranges.take_expected({id: count * row_count for id, count in footprint.draws.items()})
+            await ranges.take_expected({id: count * row_count for id, count in profile.draws.items()})
 
-    def _with_draws(self, footprint: Footprint, before: Footprint | None, outcome: GatherResult) -> Footprint:
-        """Returns the new footprint with the number of values that each row has drawn, if the next execution may take
+    def _with_draws(
+        self, profile: ExecutionProfile, before: ExecutionProfile | None, outcome: GatherResult
+    ) -> ExecutionProfile:
+        """Returns the new profile with the number of values that each row has drawn, if the next execution may take
         them in advance.
 
-        Code that reads rows or takes locks must draw its values after that, so its footprint gets none. `before` is the
-        footprint of the previous execution.
+        Code that reads rows or takes locks must draw its values after that, so its profile gets none. `before` is the
+        profile of the previous execution.
         """
         has_own_scan = self._plan.own_scan is not None
         takes_locks = self._discovery.table_locks or any(
@@ -201,18 +203,18 @@ class CodeExecutor(ExternalExecutor):
             or takes_locks
             or self._bound.kind not in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
         ):
-            return footprint
+            return profile
         row_count = outcome.row_count if has_own_scan else 1
         if not row_count:
-            return before or footprint
+            return before or profile
         draws = {id: count // row_count for id, (_, _, count) in (self._bound.drawn or {}).items()}
-        return replace(footprint, draws=draws, is_steady=before is not None and before.draws == draws)
+        return replace(profile, draws=draws, is_steady=before is not None and before.draws == draws)
 
-    def _footprint_key(self) -> bytes:
-        """Returns the key of the statement's footprint, which is the same for statements that differ only in their
+    def _profile_key(self) -> bytes:
+        """Returns the key of the statement's profile, which is the same for statements that differ only in their
         values.
 
-        Returns b"" if no footprint would help.
+        Returns b"" if no profile would help.
         """
         bound = self._bound
         gathered = self._gathered
@@ -256,7 +258,7 @@ class CodeExecutor(ExternalExecutor):
         self._gathered.entries = run.entries
         self._discovery = run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
-        if task.discovery.footprint is not None and run.is_complete:  # the worker may have added sequences
+        if task.discovery.profile is not None and run.is_complete:  # the worker may have added sequences
             (await self._sequence_ranges()).starts = run.seq_starts
         for _ in run.plan.tables[len(self._rows) :]:
             self._rows.append({})

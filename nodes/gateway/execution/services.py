@@ -18,7 +18,7 @@ from nodes.gateway.host import GatewayHost
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.gateway.tasks import Canceller
-from nodes.postgres.routines.code import Footprint
+from nodes.postgres.routines.code import ExecutionProfile
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request
 
@@ -36,7 +36,7 @@ class Services(ABC):
     reads: ReadRouter  # snapshot reads
     sequences: SequenceAllocator
     spool: Spool  # large results in temporary files
-    footprints: dict[bytes, Footprint]  # what each statement with code did last time (code.py)
+    execution_profiles: dict[bytes, ExecutionProfile]  # of the statements with code (code.py)
     large_writes: deque[bytes]  # the priorities of single attempts whose retries must run in pages
     table_cache: TableCache  # this node's copies of large tables
     snapshots: SnapshotRegistry  # the snapshots that clients use in several requests

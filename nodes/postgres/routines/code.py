@@ -83,7 +83,7 @@ _UNREPEATABLE = "^(gen_salt|pgp_..._encrypt.*)$"
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')  # in the text of a record
 
 
-class Footprint(msgspec.Struct, array_like=True, frozen=True):
+class ExecutionProfile(msgspec.Struct, array_like=True, frozen=True):
     """Names the tables that a statement has written, and the sequences from which it has drawn. The first run of its
     next execution expects these, instead of only finding them. A wrong guess only costs time."""
 
@@ -110,7 +110,7 @@ class Discovery(msgspec.Struct, array_like=True):
     reads_whole_tables: bool = False  # too many runs have found new rows, so scans ignore their conditions
     is_replayed: bool = False  # the last run has changed the schema
     has_run_ddl: bool = False  # any run has changed it, so `_begin_sql` adds no CHECKs, which DDL would notice
-    footprint: Footprint | None = None  # for the first run
+    profile: ExecutionProfile | None = None  # for the first run
     drawn: set[int] = set()  # the ids of the sequences whose values are no longer arbitrary
     is_bulk: bool = False  # a run has written many rows, or run many statements
     needs_details: bool = False  # without the report of each row and each execution, more rows would be read
@@ -171,7 +171,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     events: list[TriggerEvent] = []
     replay: list[Replayed] = []
     notices: list[dict[str, str]] = []
-    footprint: Footprint | None = None
+    profile: ExecutionProfile | None = None
     seq_starts: list[SequenceState] = []  # the states before the run
     lacks_changes: bool = False  # it could not count, so its tables were not compared
     table_lock: TableLockRequest | None = None  # the run has stopped at this LOCK TABLE
@@ -206,28 +206,28 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
 
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
         work = self.task.work
-        discovery = replace(self.discovery, footprint=None)
-        if (footprint := self.discovery.footprint) is not None:
-            work = _expecting(database, work, footprint)
+        discovery = replace(self.discovery, profile=None)
+        if (profile := self.discovery.profile) is not None:
+            work = _expecting(database, work, profile)
             keys = _immediate_keys(work.gathered.plan, discovery)
-            discovery.exact_keys = footprint.exact_keys & {reference.key.name for reference in keys}
+            discovery.exact_keys = profile.exact_keys & {reference.key.name for reference in keys}
         run = _ExternalRun(database, self.task) if self.is_external else _Run(database, work)
         whole_tables = {at for at, names in enumerate(self.task.files) if names}
         return run.discover(discovery, self.is_external, whole_tables)
 
 
-def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Footprint) -> EvaluateGathered:
-    """Extends the task of a first run with the written tables and the sequences of the statement's footprint. These
+def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, profile: ExecutionProfile) -> EvaluateGathered:
+    """Extends the task of a first run with the written tables and the sequences of the statement's profile. These
     sequences start at arbitrary values.
     """
     catalog = database.entries
     plan = work.gathered.plan
-    names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
+    names = [*[plan.tables[at].table.name for at in plan.written], *profile.written]
     planner = NestedPlanner(plan, catalog, database.entry_of, database.names)
     planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == EntryKind.TABLE])
     drawn = [
         without_ddl(entry)
-        for entry in map(catalog.table, footprint.sequences)
+        for entry in map(catalog.table, profile.sequences)
         if entry and entry.kind == EntryKind.SEQUENCE
     ]
     drawn = [sequence for sequence in drawn if all(sequence.id != planned.id for planned, _ in plan.sequences)]
@@ -274,7 +274,7 @@ class _Run(Evaluation):
             if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
                 written = [plan.tables[at].table.name for at in plan.written]
                 drawn = [sequence.name for sequence, count in plan.sequences if count]
-                outcome.footprint = Footprint(written, drawn, discovery.exact_keys)
+                outcome.profile = ExecutionProfile(written, drawn, discovery.exact_keys)
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
                 dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)

@@ -15,7 +15,7 @@ INSERT INTO items SELECT n, n FROM generate_series(2000, 3100) AS n ON CONFLICT 
 TABLE rates
 SELECT count(*), sum(id), sum(n) FROM items
 SELECT count(*), sum(id), sum(n) FROM audit
--- The footprint of the first execution is too large for the second, and too small for the third.
+-- The profile of the first execution is too large for the second, and too small for the third.
 UPDATE items SET n = 0 WHERE id = 1
 UPDATE items SET n = 0 WHERE id = 0
 UPDATE items SET n = 0 WHERE id = 1500
