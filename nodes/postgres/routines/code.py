@@ -123,7 +123,7 @@ class Discovery(msgspec.Struct, array_like=True):
     passed_writes: dict[str, list[str]] = {}  # by the table's name, the digests of the writes that have stopped a run
     closed_lookups: dict[bytes, list[Lookup]] = {}  # see `NestedPlanner`; they are read if their hash is `known`
     has_previews: bool = False  # some rows are not locked yet, so the run asks again for those that conflict
-    stops: int = 0  # the number of runs that have met a closed table or a gate
+    stops: int = 0  # the number of runs that have met a closed table or a sentinel
 
     def open_tables(self, plan: GatherPlan) -> set[str]:
         """Returns the names of the tables that are read whole, so that a guarded run may scan them."""
@@ -457,7 +457,7 @@ class _Run(Evaluation):
         return result
 
     def _close_tables(self) -> None:
-        """Closes the tables that a guarded run must not scan yet, or gives them gates.
+        """Closes the tables that a guarded run must not scan yet, or gives them sentinels.
 
         That is needless while the run has no row that is withheld from its caller.
         """
@@ -469,25 +469,26 @@ class _Run(Evaluation):
         self._recorder.keeps_inserts = True
         plan = self._plan
         loaded = list(filter(None, map(database.entries.table, self._ids)))
-        gates = {} if discovery.has_run_ddl else withholding.gates(discovery.read_lookups(), loaded)  # DDL sees gates
-        # PostgreSQL checks a foreign key with ONLY, which passes any gate. It may then miss a child. If it misses a
+        # DDL would see the sentinels.
+        sentinels = {} if discovery.has_run_ddl else withholding.sentinels(discovery.read_lookups(), loaded)
+        # PostgreSQL checks a foreign key with ONLY, which passes any sentinel. It may then miss a child. If it misses a
         # parent, its error ends the run, unless a handler catches that.
         catches = any(routines.may_catch_violations(database.entries, script) for script in self._texts())
         exact_keys = discovery.exact_references(plan)
         for reference in exact_keys:
             if reference.parent in plan.written:
-                gates.pop(plan.tables[reference.child].table.name, None)
+                sentinels.pop(plan.tables[reference.child].table.name, None)
             if catches:
-                gates.pop(plan.tables[reference.parent].table.name, None)
+                sentinels.pop(plan.tables[reference.parent].table.name, None)
         names = guard.with_related(exact_keys) & self._ids.keys()
-        closing = {self._ids[name]: gates.get(name) for name in names - discovery.open_tables(plan)}
+        closing = {self._ids[name]: sentinels.get(name) for name in names - discovery.open_tables(plan)}
         writes = {
             self._ids[name]: discovery.passed_writes.get(name, [])
             for name in names
             if not discovery.passes_all_writes(name)
         }
         if names:
-            database.vacuum.count_dead_entries(len(closing) + 2 * len(writes) + 10 * len(gates))
+            database.vacuum.count_dead_entries(len(closing) + 2 * len(writes) + 10 * len(sentinels))
             ((ids,),) = self._aside(f"CALL txstore_close_tables({as_json(closing)}, {as_json(writes)}, NULL)")
             guard.closed_ids = ids.split()
 

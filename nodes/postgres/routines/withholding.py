@@ -9,8 +9,9 @@ code of other roles may use are *closed* until they are read whole. PostgreSQL r
 and then refuses to start it. A table stays open if the caller may read, insert and delete its rows, because the caller
 could then take them away itself.
 
-A table that was read by some keys stays open, but gets a *gate*: an empty and closed child table, whose CHECK excludes
-these keys. PostgreSQL leaves the gate out of a plan only if it can prove that the scan needs no other keys.
+A table that was read by some keys stays open, but gets a *sentinel table*: an empty and closed child table, whose CHECK
+excludes these keys. PostgreSQL leaves the sentinel out of a plan only if it can prove that the scan needs no other
+keys.
 
 A constraint can withhold a secret too, by its error. So the run also stops once at each statement that writes one of
 these tables. The next run checks the foreign keys itself, and has the whole table if a key may be a duplicate.
@@ -37,7 +38,7 @@ from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from nodes.sql.tree import CmdType, CoercionForm, Node, RTEKind
 from txstore.protocol.roles import ADMIN
 
-MAX_KEYS = 200  # of a gate; each planning compares its constants with all of them
+MAX_KEYS = 200  # of a sentinel; each planning compares its constants with all of them
 MAX_STOPS = 16  # after a statement's runs have stopped so often, the tables at which they stop are read whole
 
 _BYPASSES_GATES = re.compile(r"\bpg_inherits\b|(?:\b(?:from|join|update|into|using|table)|,)\s*only\b", re.I)
@@ -57,7 +58,7 @@ class Guard:
 
     `reached` has the entries that the statement may use, and `with_rows` the tables of which the run has rows.
     `has_own_code` says whether the caller has code among these entries, or sends a DO block, and `writes` whether the
-    statement is known to write. The run sets `closed_ids` to the ids of its closed tables and gates.
+    statement is known to write. The run sets `closed_ids` to the ids of its closed tables and sentinels.
     """
 
     def __init__(
@@ -104,7 +105,7 @@ class Guard:
         return self.tables.union(*[pair for pair in pairs if self.tables.intersection(pair)])
 
     def stops(self, statement: Node) -> bool:
-        """Returns whether a plan scans a closed table or a gate."""
+        """Returns whether a plan scans a closed table or a sentinel."""
         return bool(self.closed_ids) and not scanned_ids(statement).isdisjoint(self.closed_ids)
 
 
@@ -185,8 +186,8 @@ def _lacks_privilege(database: EmbeddedDatabase, table: TableDef, privileges: li
     return not all(database.roles.holds(role, privilege, current, entries.database) for privilege in privileges)
 
 
-def gates(lookups: list[Lookup], loaded: list[TableDef]) -> dict[str, list[KeyValues]]:
-    """Returns the `Lookup.values` of each table that can get a gate, given all entries that the code may use."""
+def sentinels(lookups: list[Lookup], loaded: list[TableDef]) -> dict[str, list[KeyValues]]:
+    """Returns the `Lookup.values` of each table that can get a sentinel, given all entries that the code may use."""
     if not lookups:
         return {}
     if any(_BYPASSES_GATES.search(entry.script) for entry in loaded if entry.kind in (*ROUTINES, EntryKind.VIEW)):

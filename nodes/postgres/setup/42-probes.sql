@@ -46,10 +46,10 @@ END $$;
 
 -- Makes a closed child table, which the planner leaves out of a scan that stays within these lookups. Each of them maps
 -- columns to their values (routines/withholding.py). The keys may be secrets, so the CHECK remains only in the backend's
--- cache. If that loses it, the gate is in every plan.
-CREATE FUNCTION pg_catalog.txstore_gate(target regclass, lookups jsonb) RETURNS oid LANGUAGE plpgsql
+-- cache. If that loses it, the sentinel is in every plan.
+CREATE FUNCTION pg_catalog.txstore_sentinel(target regclass, lookups jsonb) RETURNS oid LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET allow_system_table_mods = on AS $$
-DECLARE name text := 'pg_catalog.txstore_gate_' || target::oid; gate oid; condition text; BEGIN
+DECLARE name text := 'pg_catalog.txstore_sentinel_' || target::oid; sentinel oid; condition text; BEGIN
     SELECT string_agg((
         SELECT string_agg((
             SELECT '(' || string_agg(format(
@@ -59,13 +59,13 @@ DECLARE name text := 'pg_catalog.txstore_gate_' || target::oid; gate oid; condit
     INTO condition FROM jsonb_array_elements(lookups) AS lookup;
     EXECUTE format('CREATE TABLE %s AS TABLE %s WITH NO DATA', name, target);
     EXECUTE format('ALTER TABLE %s ADD CHECK ((%s) IS NOT TRUE)', name, condition);
-    gate := name::regclass;
-    INSERT INTO pg_inherits VALUES (gate, target, 1, false);  -- INHERITS would copy constraints that are NOT VALID as valid
+    sentinel := name::regclass;
+    INSERT INTO pg_inherits VALUES (sentinel, target, 1, false);  -- INHERITS would copy constraints that are NOT VALID as valid
     UPDATE pg_class SET relhassubclass = true WHERE oid = target;
-    UPDATE pg_class SET relispopulated = false WHERE oid = gate;
+    UPDATE pg_class SET relispopulated = false WHERE oid = sentinel;
     EXECUTE format('SELECT FROM %s WHERE false', name);  -- fills the cache
-    DELETE FROM pg_constraint WHERE conrelid = gate;
-    RETURN gate;
+    DELETE FROM pg_constraint WHERE conrelid = sentinel;
+    RETURN sentinel;
 END $$;
 
 -- Stops the run, unless its arguments have the digest of the writing statement. The text of dynamic SQL may hold secrets,
@@ -85,7 +85,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_is_stop(message text) RETURNS bool STABLE PARALLEL SAFE LANGUAGE sql
     RETURN message = ANY(nullif(txstore_real_current_setting('txstore.stops', true), '')::text[]);
 
--- Takes the lookups of each table by its id, and gives it a gate. It closes a table that has null instead, so that
+-- Takes the lookups of each table by its id, and gives it a sentinel. It closes a table that has null instead, so that
 -- PostgreSQL plans a scan but does not start it. `ids` lacks a materialized view that was unfilled before.
 -- Each table in `writes` stops the run at any write whose digest is not listed there.
 CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, writes jsonb, OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
@@ -99,7 +99,7 @@ CREATE PROCEDURE pg_catalog.txstore_close_tables(tables jsonb, writes jsonb, OUT
             UPDATE pg_class SET relispopulated = false WHERE oid = each.oid;
             ids := concat_ws(' ', ids, each.oid);
         ELSE
-            ids := concat_ws(' ', ids, txstore_gate(each.oid, each.value));
+            ids := concat_ws(' ', ids, txstore_sentinel(each.oid, each.value));
         END IF;
     END LOOP;
     PERFORM txstore_real_set_config('txstore.stops', array_append(ARRAY(
@@ -109,7 +109,7 @@ END $$;
 
 CREATE PROCEDURE pg_catalog.txstore_reopen_tables(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
-    WITH gates AS (DELETE FROM pg_inherits WHERE inhrelid = ANY(ids) RETURNING inhrelid, inhparent)
+    WITH sentinels AS (DELETE FROM pg_inherits WHERE inhrelid = ANY(ids) RETURNING inhrelid, inhparent)
     UPDATE pg_class SET relispopulated = true, relhassubclass = false
-        WHERE oid = ANY(ARRAY(SELECT unnest(ids) EXCEPT SELECT inhrelid FROM gates UNION SELECT inhparent FROM gates));
+        WHERE oid = ANY(ARRAY(SELECT unnest(ids) EXCEPT SELECT inhrelid FROM sentinels UNION SELECT inhparent FROM sentinels));
 END $$;

@@ -281,7 +281,7 @@ def owner(server, prober):
     ],
 )
 def test_a_guarded_call_does_what_it_does_for_a_superuser(owner, prober, body, level):
-    """The first query brings rows into the next run, so that it has gates."""
+    """The first query brings rows into the next run, so that it has sentinels."""
     owner.execute(f"""CREATE OR REPLACE FUNCTION work() RETURNS int SECURITY DEFINER LANGUAGE plpgsql AS $$
         DECLARE found_n int; BEGIN SELECT n INTO found_n FROM boxes WHERE id = 1; {body}; RETURN found_n; END $$""")
     outcomes = []
