@@ -5,12 +5,12 @@ last. But whoever releases a lock is already prepared everywhere. So before a bl
 after a statement in another, the *source*, it waits for each branch there whose transaction has ended in the source.
 
 - If the source is the store, these are the branches that have a decision.
-- Otherwise *marks* tell them. A mark is an advisory lock that a prepared branch holds for each of its siblings. Its key
-  names the sibling's database and transaction id, so the source's snapshot shows whether the sibling has ended.
+- Otherwise *sibling locks* tell them. Each is an advisory lock that a prepared branch holds for each of its siblings.
+  Its key names the sibling's database and transaction id, so the source's snapshot shows whether the sibling has ended.
 
 An *outside lock* belongs to none of the block's transactions: a named lock, a session's advisory lock, or any lock in a
 further database (sessions.py). A crash releases it at any step, even while the decision is on its way. So a block that
-holds one waits for all branches. Its own branches get a special mark, for which the holder of any lock waits.
+holds one waits for all branches. Its own branches get a special sibling lock, for which the holder of any lock waits.
 
 The block polls, because a lock wait would occupy a pooler's session. The branches that it waits for need no further
 lock and no further session (`commands.prepare`), so the wait cannot be part of a deadlock. Where the source cannot say
@@ -43,14 +43,14 @@ from txstore.transactions import TxnScope
 
 STORE = ""  # stands for the store among the aliases of sources
 OUTSIDE = " "  # and this stands for the outside locks
-OUTSIDE_KEY = 0  # takes the place of the database in the special mark
-XID_RANGE = 1 << 32  # a mark has room only for the lower half of a transaction id
+OUTSIDE_KEY = 0  # takes the place of the database in the special sibling lock
+XID_RANGE = 1 << 32  # a sibling lock has room only for the lower half of a transaction id
 TIMEOUT_S = 10.0
 # The pause between two polls begins at PAUSE_S, and doubles up to MAX_PAUSE_S.
 PAUSE_S = 0.0005
 MAX_PAUSE_S = 0.05
-# This returns the names of the prepared branches, and their marks, each as `DATABASE/XID`. It runs at each change of
-# the database, so it is quick to plan, and reads the locks only if there is a branch.
+# This returns the names of the prepared branches, and their sibling locks, each as `DATABASE/XID`. It runs at each
+# change of the database, so it is quick to plan, and reads the locks only if there is a branch.
 BRANCHES = f"""SELECT string_agg(gid, ' '), (SELECT string_agg(concat(classid, '/', objid), ' ') FROM pg_lock_status()
         WHERE pid IS NULL AND objsubid = 2 AND locktype = 'advisory' AND database = dbid)
     FROM pg_prepared_xact() WHERE dbid = (SELECT oid FROM pg_database WHERE datname = current_database())
@@ -68,7 +68,7 @@ _WITHOUT_SNAPSHOT = re.compile(
 )
 
 
-def mark(branch: commands.Effects) -> tuple[int, int]:
+def sibling_key(branch: commands.Effects) -> tuple[int, int]:
     """Returns the key of the advisory lock that the siblings of this branch hold."""
     return _database_key(branch.database), branch.xid % XID_RANGE
 
@@ -79,7 +79,8 @@ def _database_key(identity: str) -> int:
 
 
 def has_ended(xid: int, snapshot: str) -> bool:
-    """Returns whether a mark's transaction had ended at this snapshot, which has the form `xmin:xmax:running,…`."""
+    """Returns whether a sibling lock's transaction had ended at this snapshot, which has the form
+    `xmin:xmax:running,…`."""
     _, xmax, running = snapshot.split(":")
     is_older = 0 < (int(xmax) - xid) % XID_RANGE <= XID_RANGE // 2
     return is_older and all(int(other) % XID_RANGE != xid for other in running.split(",") if other)
@@ -122,17 +123,20 @@ class ReadBarrier:
                 mutex.before = partial(self._on_command, source)
             yield
 
-    def marks(self, effects: Mapping[str, commands.Effects]) -> dict[str, list[tuple[int, int]]]:
-        """Returns the marks that each branch must hold, by its alias. All `effects` must have a transaction id."""
+    def sibling_keys(self, effects: Mapping[str, commands.Effects]) -> dict[str, list[tuple[int, int]]]:
+        """Returns the sibling locks that each branch must hold, by its alias. All `effects` must have a transaction
+        id."""
         self._add_client_sources()
         # PostgreSQL does not show whether an advisory lock belongs to the session, so only a statement's text tells.
         named = [alias for alias, done in effects.items() if done.locks == commands.Locks.NAMED]
         is_outside = self._has_outside_locks or not all(map(self._names_only_own_locks.get, named))
-        marks = {alias: [mark(done) for other, done in effects.items() if other != alias] for alias in effects}
+        sibling_keys = {
+            alias: [sibling_key(done) for other, done in effects.items() if other != alias] for alias in effects
+        }
         if is_outside:
             for alias, done in effects.items():
-                marks[alias].append((OUTSIDE_KEY, done.xid % XID_RANGE))
-        return marks
+                sibling_keys[alias].append((OUTSIDE_KEY, done.xid % XID_RANGE))
+        return sibling_keys
 
     def note_unlocked(self, effects: Mapping[str, commands.Effects]) -> None:
         """Spares the next block its questions to those sessions that this one, which has ended, leaves unlocked."""
@@ -205,8 +209,8 @@ class ReadBarrier:
         sources = self._sources[alias]
         if not sources or self._status(alias) not in (TransactionStatus.IDLE, TransactionStatus.INTRANS):
             return
-        names, marks = self._branches(alias)
-        awaited = {item for source in sources if names for item in self._ended(source, alias, names, marks)}
+        names, sibling_keys = self._branches(alias)
+        awaited = {item for source in sources if names for item in self._ended(source, alias, names, sibling_keys)}
         deadline = time.monotonic() + timeout_s
         pause = ExponentialDelay(PAUSE_S, MAX_PAUSE_S)
         while awaited:
@@ -218,32 +222,32 @@ class ReadBarrier:
                 raise OperationalError(message) from LockNotAvailable(message)
             time.sleep(pause.seconds)
             pause.double()
-            names, marks = self._branches(alias)
-            awaited.intersection_update([*names, *marks])
+            names, sibling_keys = self._branches(alias)
+            awaited.intersection_update([*names, *sibling_keys])
         # A statement that is still running, such as a stream, may take further locks.
         self._sources[alias] = {source for source in sources if self._status(source) == TransactionStatus.ACTIVE}
 
-    def _ended(self, source: str, alias: str, names: list[str], marks: list[str]) -> list[str]:
-        """Returns the names or marks of the branches in `alias` that may have passed on a lock in `source`."""
-        outside = [mark for mark in marks if mark.startswith(f"{OUTSIDE_KEY}/")]
+    def _ended(self, source: str, alias: str, names: list[str], sibling_keys: list[str]) -> list[str]:
+        """Returns the names or sibling locks of the branches in `alias` that may have passed on a lock in `source`."""
+        outside = [key for key in sibling_keys if key.startswith(f"{OUTSIDE_KEY}/")]
         if source == alias:
             return outside
         if source == STORE:
             return outside + decisions.decided(library_cluster(), names)
         if source not in self._queried or self._status(source) != TransactionStatus.INTRANS:
             return names  # a query would fail there, or take the transaction's snapshot too early
-        if not marks or not (row := self._ask(source, SOURCE)):
+        if not sibling_keys or not (row := self._ask(source, SOURCE)):
             return []
         identity, snapshot = row
         prefix = f"{_database_key(identity)}/"
-        siblings = [mark for mark in marks if mark.startswith(prefix)]
-        ended = [mark for mark in siblings if not snapshot or has_ended(int(mark.removeprefix(prefix)), snapshot)]
+        siblings = [key for key in sibling_keys if key.startswith(prefix)]
+        ended = [key for key in siblings if not snapshot or has_ended(int(key.removeprefix(prefix)), snapshot)]
         return outside + ended
 
     def _branches(self, alias: str) -> tuple[list[str], list[str]]:
-        """Returns the names and the marks of the branches that are prepared in this database."""
-        names, marks = self._ask(alias, BRANCHES) or ("", "")
-        return names.split(), marks.split()
+        """Returns the names and the sibling locks of the branches that are prepared in this database."""
+        names, sibling_keys = self._ask(alias, BRANCHES) or ("", "")
+        return names.split(), sibling_keys.split()
 
     def _ask(self, alias: str, sql: str) -> list[str]:
         with self._following(alias):

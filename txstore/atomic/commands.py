@@ -36,7 +36,7 @@ WRITES_WITHOUT_ID = """SELECT NOT pg_is_in_recovery() AND (
     EXISTS (SELECT FROM pg_cursor() WHERE is_holdable AND creation_time >= now())
     OR EXISTS (SELECT FROM pg_lock_status() JOIN pg_foreign_table ON ftrelid = relation
         WHERE pid = pg_backend_pid() AND mode <> 'AccessShareLock'))"""
-MARK = "pg_advisory_xact_lock_shared({}::oid::int, {}::oid::int)"  # the casts make the two keys signed
+SIBLING_LOCK = "pg_advisory_xact_lock_shared({}::oid::int, {}::oid::int)"  # the casts make the two keys signed
 # With these sqlstates, PostgreSQL says that a prepared transaction is gone, or that another session is finishing it.
 UNDEFINED_OBJECT = "42704"
 OBJECT_BUSY = "55000"
@@ -85,15 +85,16 @@ def with_xid(connection: Any, done: Effects) -> Effects:
     return done if done.xid else done._replace(xid=int(_run(connection, "SELECT pg_current_xact_id()")[0]))
 
 
-def prepare(connection: Any, name: str, marks: Iterable[tuple[int, int]]) -> None:
-    """Prepares the connection's transaction under this name, with the lock of snapshot.py and the marks of barrier.py.
+def prepare(connection: Any, name: str, sibling_keys: Iterable[tuple[int, int]]) -> None:
+    """Prepares the connection's transaction under this name, with the lock of snapshot.py and the sibling locks of
+    barrier.py.
 
     It first returns to the role that a new session has, because recovery can finish the branch only if that role owns
     it. Afterwards an empty transaction stays open until `finish`. Otherwise a pooler could give all its sessions to
     clients that wait for this branch.
     """
     role = connection.settings_dict["OPTIONS"].get("assume_role")
-    locks = ", ".join([LOCK_SHARED, *(MARK.format(*mark) for mark in marks)])
+    locks = ", ".join([LOCK_SHARED, *(SIBLING_LOCK.format(*key) for key in sibling_keys)])
     _run(
         connection,
         f"SET LOCAL ROLE {quote(role) if role else 'NONE'}; SELECT {locks}; PREPARE TRANSACTION '{name}'; BEGIN",

@@ -327,13 +327,15 @@ def _prepare(effects: Mapping[str, Effects], store: StoreBranch, barrier: ReadBa
     rows = {alias: decisions.new_row(decisions.user(library_cluster())) for alias in order}
     is_ordered = any(done.locks for done in effects.values())
     after = {alias: rows[before][1] for before, alias in pairwise(order) if is_ordered}
-    marks = barrier.marks({alias: commands.with_xid(connections[alias], done) for alias, done in effects.items()})
+    sibling_keys = barrier.sibling_keys(
+        {alias: commands.with_xid(connections[alias], done) for alias, done in effects.items()}
+    )
     for alias in sorted(order):  # snapshot.py locks in the same order
         connection = connections[alias]
         database = effects[alias].database
         branches.append(Branch(prefix, store.key, rows[alias], alias, database, decisions.now(), after.get(alias)))
         try:
-            commands.prepare(connection, branches[-1].name, marks[alias])
+            commands.prepare(connection, branches[-1].name, sibling_keys[alias])
         except DatabaseError as error:
             if sqlstate(error) not in NO_FREE_SLOT:
                 raise

@@ -398,10 +398,10 @@ def test_a_request_with_a_lock_does_not_pass_a_commit_that_is_half_done(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:
     [(billing, xid)] = testbed.query("billing", f"SELECT {IDENTITY}, pg_current_xact_id()::text")
-    mark = commands.MARK.format(*barrier.mark(commands.Effects(billing, xid=int(xid))))
+    sibling_lock = commands.SIBLING_LOCK.format(*barrier.sibling_key(commands.Effects(billing, xid=int(xid))))
     statements = add(0, 14, "billing"), add(0, 14, "shipping")
     with psycopg.connect(testbed.servers["shipping"].address, autocommit=True) as other:
-        other.execute(f"BEGIN; SELECT {mark}; PREPARE TRANSACTION 'txstore:elsewhere'")
+        other.execute(f"BEGIN; SELECT {sibling_lock}; PREPARE TRANSACTION 'txstore:elsewhere'")
         response = send(alice, *statements, timeout_ms=5_000)
         other.execute("COMMIT PREPARED 'txstore:elsewhere'")
     assert (response.body["sqlstate"], response.body["statement"], response.body["database"]) == (
