@@ -60,7 +60,7 @@ Address = tuple[str, int]
 POLL_S = 0.2
 START_S = 120.0  # the node into which the archive is restored has this long to start
 OFFER = "`txstore recover --offer`"
-JOIN_ANEW = "empty this host's data directory, and run `txstore join`"
+JOIN_ANEW = "move this host's data directory aside, and run `txstore join`"
 OTHER_WAYS = (
     "Run the command on another survivor, or create a new cluster and run `txstore restore` (docs/how-to/backups.md)."
 )
@@ -254,7 +254,7 @@ class Recovery:
             if leading and ids.is_rebuilt_from(identity.cluster_id, leading.cluster_id):
                 raise Refused(
                     f"The cluster was already rebuilt with n{node}. To finish that, repeat the same `recover` on the"
-                    f" same host, with {OFFER} on the others. If it has run since, {JOIN_ANEW}."
+                    f" same host, with {OFFER} on the others. If the new cluster has run, {JOIN_ANEW}."
                 )
             if leading and not leading.cluster_id.startswith(identity.cluster_id):
                 raise Corrupt("it belongs to another cluster")
