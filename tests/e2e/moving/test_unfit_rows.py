@@ -95,6 +95,7 @@ def test_unfit_rows_of_the_copy_and_of_the_stream_are_named_and_arrive_once_they
     assert move.are_sides_equal()
     assert move.store.execute("SELECT id FROM invoices ORDER BY id").rows == [[2], [3]]
 
+    move.run("verify", status=1)
     for output in (move.run("status"), move.run("cutover", "--yes", status=1)):
         assert [part for part in named if part not in output] == []
         assert "hidden" not in output
@@ -110,6 +111,8 @@ def test_unfit_rows_of_the_copy_and_of_the_stream_are_named_and_arrive_once_they
         UPDATE accounts SET handle = 'first' WHERE id = 1""")
     await_named(move, mover, "of public.visits")
     move.source.execute("DELETE FROM visits WHERE day < '0001-01-01'")
+    assert "last `verify`" in move.run("cutover", "--yes", status=1)
+    move.run("verify")
     move.run("cutover", "--yes")
     await_equal(move, mover, "invoices", "visits", "accounts", "notes")
 

@@ -392,7 +392,8 @@ class _Attempt:
             self._follower.apply_batch()
 
     def _approach_cutover(self, order: Order) -> None:
-        if self._switch.prepared_for != order.id:
+        # Unfit rows come first, because no option overrides them.
+        if self._switch.prepared_for != order.id and not self._record.state.unfit:
             try:
                 self._views.copy()
                 if not order.accepts_differences and (differences := self._known_differences()):
@@ -406,6 +407,7 @@ class _Attempt:
                 self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
                 return
             self._switch.prepared_for = order.id
+        is_prepared = self._switch.prepared_for == order.id
         self._progress.activity = "catching up for the cutover"
         self._stream.postpone_restart()
         started_at = time.monotonic()
@@ -414,7 +416,7 @@ class _Attempt:
             self._rereader.reread(self._follower)
             if self._record.state.unfit:
                 self._answer(order, False, _failure("cutover", self._unfit_rows(), Phase.FOLLOWING))
-        elif has_caught_up and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
+        elif has_caught_up and is_prepared and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
             self._switch.paused_at = time.monotonic()
             self._enter_for(order, Phase.CUTTING_OVER)
 
