@@ -15,10 +15,10 @@ from typing import Any
 from uuid import uuid4
 
 import msgspec
-from psycopg.sql import Identifier, Literal
 
 from txstore.client import Cluster
 from txstore.protocol.database_commands import ACCESS_OPTION, MOVE_OPTION, SOURCE_OPTION
+from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     DatabaseInfo,
@@ -55,8 +55,8 @@ def closed_creation(database: str, move: str, options: str = "") -> Statement:
 
     `options` are further options of that statement, as SQL. It must be alone in its transaction.
     """
-    restriction = f"{ACCESS_OPTION} '{Access.CLOSED}' {MOVE_OPTION} {Literal(move).as_string()}"
-    sql = f"CREATE DATABASE {Identifier(database).as_string()} {restriction} {options}"
+    restriction = f"{ACCESS_OPTION} '{Access.CLOSED}' {MOVE_OPTION} {quote_literal(move)}"
+    sql = f"CREATE DATABASE {quote(database)} {restriction} {options}"
     return mover_statement(DEFAULT_DATABASE, sql)
 
 
@@ -66,14 +66,14 @@ def access_change(database: str, access: Access) -> Statement:
     A stricter access aborts the open transactions that have locks in the database, unless they end within a second.
     It also rewrites the definitions of all sequences, and raises TooLarge if those exceed 1 MiB (about 2,000 of them).
     """
-    sql = f"ALTER DATABASE {Identifier(database).as_string()} {ACCESS_OPTION} '{access}'"
+    sql = f"ALTER DATABASE {quote(database)} {ACCESS_OPTION} '{access}'"
     return mover_statement(DEFAULT_DATABASE, sql)
 
 
 def source_change(database: str, source: SourceServer) -> Statement:
     """Returns the statement that describes the database's source. That lasts until its access becomes OPEN."""
-    description = msgspec.json.encode(source).decode().replace("'", "''")
-    sql = f"ALTER DATABASE {Identifier(database).as_string()} {SOURCE_OPTION} '{description}'"
+    description = msgspec.json.encode(source).decode()
+    sql = f"ALTER DATABASE {quote(database)} {SOURCE_OPTION} {quote_literal(description)}"
     return mover_statement(DEFAULT_DATABASE, sql)
 
 

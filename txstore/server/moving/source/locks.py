@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 import psycopg
 from psycopg.errors import DeadlockDetected, LockNotAvailable
 
+from txstore.protocol.quoting import quote_literal
+from txstore.protocol.timing import ExponentialDelay
 from txstore.server.moving.errors import Blocked, SourceUnavailable
 from txstore.server.moving.source.address import Connection, source_errors
 
@@ -32,7 +34,7 @@ ORDER BY xact_start NULLS FIRST LIMIT 5"""
 
 def write_fence_pass(name: str) -> str:
     """Returns the statement after which a transaction passes the write fence of the move `name`."""
-    return f"SET LOCAL txstore.mover = '{name}'"
+    return f"SET LOCAL txstore.mover = {quote_literal(name)}"
 
 
 @contextmanager
@@ -64,17 +66,17 @@ def change_schema(
         # This lock ends an autovacuum, and no read or write queues behind it.
         steps.append(_lock_timeout(_AUTOVACUUM_WAIT_S))
         steps.append(f"LOCK ONLY {', ONLY '.join(relations)} IN SHARE UPDATE EXCLUSIVE MODE")
-    wait_s = _FIRST_WAIT_S
+    wait = ExponentialDelay(_FIRST_WAIT_S, longest_wait_s)
     while True:
         try:
             # One message is one transaction, so a mover that hangs cannot keep the locks.
-            conn.execute("; ".join([*steps, _lock_timeout(wait_s), sql]))
+            conn.execute("; ".join([*steps, _lock_timeout(wait.seconds), sql]))
             return
         except LockNotAvailable, DeadlockDetected:
             if time.monotonic() >= deadline:
                 raise Blocked(_describe_holders(conn, relations)) from None
-        time.sleep(wait_s)
-        wait_s = min(2 * wait_s, longest_wait_s)
+        time.sleep(wait.seconds)
+        wait.double()
 
 
 def _lock_timeout(wait_s: float) -> str:
