@@ -21,6 +21,7 @@ from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_respo
 from tests.sim.simulation import Simulation
 from tests.sim.workloads import growth
 from tests.sim.workloads.migrations import MigrationWorkload
+from tests.sim.workloads.schema_log import SchemaLogWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
 from txstore.protocol.messages import TxnOp
@@ -39,6 +40,13 @@ def test_random_migrations_happen_completely_or_not_at_all(seed: int, profile: s
 @pytest.mark.parametrize("profile", PROFILES)
 def test_random_migrations_go_on_while_shards_split(seed: int, profile: str) -> None:
     MigrationWorkload(growth.SEEDS[seed % len(growth.SEEDS)], profile).run()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", ["crash", "mixed"])
+def test_the_schema_log_has_exactly_the_committed_migrations_in_their_order(seed: int, profile: str) -> None:
+    SchemaLogWorkload(seed, profile).run()
 
 
 @pytest.mark.long

@@ -143,7 +143,7 @@ class MigrationWorkload:
         simulation = self.simulation
         spill_rows = self.rng.choice((4, spilling.SPILL_ROWS))
         with closing(self.cluster), patch.object(spilling, "SPILL_ROWS", spill_rows):
-            simulation.until_committed([("schema", ["CREATE SEQUENCE numbers"])])
+            self._set_up()
             for kind in ("create", "insert", "insert"):
                 self._run_alone([Step(kind, name, next(self._numbers)) for name in NAMES[:2]])
             faults = FaultInjector(self.cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
@@ -158,6 +158,9 @@ class MigrationWorkload:
             check_settled(simulation)
             self._check()
         return self.seen
+
+    def _set_up(self) -> None:
+        self.simulation.until_committed([("schema", ["CREATE SEQUENCE numbers"])])
 
     # -- clients
 
