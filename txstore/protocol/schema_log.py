@@ -27,7 +27,8 @@ class SourceServer(msgspec.Struct, array_like=True, frozen=True):
     `database` is the name at the source, `version` its major version, and `mover` the role of the mover. `roles` has
     the source's name for the id of each role that stands for one there, and `actors` those ids as which the mover can
     run a statement. The source lacks the built-in functions, types and collations in `missing_names`. These roles can
-    create the `extensions`, and an ordinary one can give a database the `settings`.
+    create the `extensions`, and an ordinary one can give a database the `settings`. `other_roles` are the names of the
+    source's roles for which no role of the store stands.
     """
 
     database: str
@@ -38,19 +39,19 @@ class SourceServer(msgspec.Struct, array_like=True, frozen=True):
     missing_names: tuple[str, ...] = ()
     extensions: tuple[str, ...] = ()
     settings: tuple[str, ...] = ()
+    other_roles: tuple[str, ...] = ()
 
 
 class LoggedStatement(msgspec.Struct, frozen=True, omit_defaults=True):
     """One statement in the form in which the source runs it, as its `role` and with the `settings`.
 
-    It is left out unless the source has all of the `named_roles`. If it creates an enum or adds a label to one, `enum`
-    is the name of that type. One with a `view` only refreshes that, as its owner, once the tables have their rows.
+    If it creates an enum or adds a label to one, `enum` is the name of that type. One with a `view` only says that the
+    store has filled that materialized view.
     """
 
     sql: str
     role: str = ""
     settings: dict[str, str] = {}
-    named_roles: tuple[str, ...] = ()
     enum: str = ""
     view: str = ""
 

@@ -17,6 +17,7 @@ from itertools import product
 from typing import Any, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
 from nodes.grammar import syntax_of
@@ -32,7 +33,7 @@ from nodes.postgres.ddl.descriptions import describe_after, describe_before
 from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.ddl.time_input import with_time_input
-from nodes.postgres.ddl.way_back import with_logged_statements
+from nodes.postgres.ddl.way_back import NeedsOtherRole, with_logged_statements
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.planning import time_input
@@ -118,7 +119,11 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     request: DdlRequest
 
     def run(self, evaluator: Evaluator) -> DdlPlan:
-        return with_database(evaluator, 0, self._plan, self.request.layer, self.request.context)
+        try:
+            return with_database(evaluator, 0, self._plan, self.request.layer, self.request.context)
+        except NeedsOtherRole as other:
+            context = replace(self.request.context, role_id=other.role)
+        return PlanDdl(replace(self.request, context=context)).run(evaluator)
 
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
         """Passes the special kinds of requests to their own planners, and all others to PostgreSQL."""
@@ -131,11 +136,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             entries.database = database.entries.database
             return plan_system_change(self.request, entries)
         if any(map(grants.is_on_database, self.request.statements)):
-            return with_logged_statements(
-                database.entries, self.request, grants.plan_for_databases(database, self.request)
-            )
+            return with_logged_statements(database, self.request, grants.plan_for_databases(database, self.request))
         if any(map(database_commands.is_database_command, self.request.statements)):
-            return with_logged_statements(database.entries, self.request, _plan_database(database, self.request))
+            return with_logged_statements(database, self.request, _plan_database(database, self.request))
         plan = self._plan_objects(database)
         # `changed` lacks the schema `public`. It has the final names of the staged entries.
         names = plan.changed + [entry.name for entry in plan.planned.change.put if entry.kind == EntryKind.SCHEMA]
@@ -145,7 +148,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             check_schema_change(database.entries.database, request.context, request.statements, request.is_restore)
         if owners := grants.dropping_owners(database, self.request.statements):
             plan = plan_drop_owned(self.request, database.entries, plan, owners)
-        return plan if is_temporary else with_logged_statements(database.entries, self.request, plan)
+        return plan if is_temporary else with_logged_statements(database, self.request, plan)
 
     def _plan_objects(self, database: EmbeddedDatabase) -> DdlPlan:
         """Plans a change of objects within the request's database."""

@@ -3,24 +3,33 @@
 The source gets the client's own text, with its own names for roles and for the database, and without what only the
 store has. No statement fills a table there, because the mover brings the store's rows.
 
-*Invariant*: a statement runs at the source as a role whose privileges its author has in the store.
+*Invariants*:
+- A statement runs at the source as a role whose privileges its author has in the store: its *actor*. The store runs it
+  as that role too, so new objects get the same owner on both sides.
+- A writer may take any role in the store, but gains nothing at the source from that (code_checks.py).
+- What would leave the sides different is refused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from itertools import pairwise, product
+from collections.abc import Iterator
+from itertools import product
 
 from msgspec.structs import replace
 
 from nodes.grammar import Node, syntax_of, tree_of
+from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import OWNED_KINDS
+from nodes.postgres.catalog.rewriting import ddl_time_literals, mentions_relative_time
 from nodes.postgres.ddl import grants
+from nodes.postgres.ddl.code_checks import unchecked_code
+from nodes.postgres.ddl.key_triggers import read_switch
 from nodes.postgres.ddl.older_servers import nodes_in, unknown_feature
+from nodes.postgres.loader import set_clock_sql
 from nodes.postgres.planning.creation import read_creation
+from nodes.postgres.session.context import enter
 from nodes.sql import text
 from nodes.sql.access import access_for, is_about_rows
-from nodes.sql.catalog import Catalog
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import database_def, require_database
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
@@ -36,11 +45,21 @@ from txstore.protocol.requests import DatabaseAccess
 from txstore.protocol.roles import ADMIN, DATABASE_OWNER
 from txstore.protocol.schema_log import LoggedStatement, SourceServer
 
+_MEMBERSHIP_REMEDY = "Make the mover a member of the owner there and start it again"
 
-def with_logged_statements(entries: Catalog, request: DdlRequest, plan: DdlPlan) -> DdlPlan:
+
+class NeedsOtherRole(Exception):
+    """The change must be planned again as the `role`, because the source will run it as that."""
+
+    def __init__(self, role: int) -> None:
+        super().__init__()
+        self.role = role
+
+
+def with_logged_statements(embedded: EmbeddedDatabase, request: DdlRequest, plan: DdlPlan) -> DdlPlan:
     """Gives the plan the statements for the sources of the databases that it changes, and returns it.
 
-    Raises BadRequest if a source could not run one.
+    Raises NeedsOtherRole, or BadRequest if a source could not run one.
     """
     if plan.planned.fragment is None or request.is_restore:
         return plan
@@ -48,13 +67,13 @@ def with_logged_statements(entries: Catalog, request: DdlRequest, plan: DdlPlan)
         if grants.is_on_database(sql) or database_commands.is_database_command(sql):
             databases = [entry for entry in plan.planned.change.put if entry.kind == EntryKind.DATABASE]
         else:
-            databases = [entries.database]
+            databases = [embedded.entries.database]
         for database in databases:
             source = database_def(database).source
             is_followed = access_for(database, request.context) == DatabaseAccess.KEEPS_SCHEMA
             if source is None or not is_followed:
                 continue
-            if logged := _Translation(entries, request, plan, database, source).statements(sql):
+            if logged := _Translation(embedded, request, plan, database, source).statements(sql):
                 plan.logged.setdefault(database.short_name, []).extend(logged)
     return plan
 
@@ -63,16 +82,18 @@ class _Translation:
     """Words the statements of one planned change for the `source` of the `database`."""
 
     def __init__(
-        self, entries: Catalog, request: DdlRequest, plan: DdlPlan, database: TableDef, source: SourceServer
+        self, embedded: EmbeddedDatabase, request: DdlRequest, plan: DdlPlan, database: TableDef, source: SourceServer
     ) -> None:
-        self._entries = entries
+        self._embedded = embedded
+        self._entries = embedded.entries
         self._request = request
         self._plan = plan
         self._database = database
         self._source = source
-        self._roles = Roles(entries.table(ROLES_ENTRY))
+        self._roles = Roles(embedded.entries.table(ROLES_ENTRY))
         self._names = dict(source.roles)
         self._author = request.context.role_id
+        self._database_owner = require_database(embedded.entries.table, database.short_name).privileges.owner
 
     def statements(self, sql: str) -> list[LoggedStatement]:
         stmt = without_database(text.read(sql, ParameterStyle.NUMBERED), self._database.short_name)
@@ -80,7 +101,7 @@ class _Translation:
         if view := self._plan.fill and self._plan.fill.context.refilled:
             refresh = LoggedStatement(f"REFRESH MATERIALIZED VIEW {view}", view=view)
             without_rows = stmt.edited(list(creation.edits)).sql
-            return [refresh] if creation.kind == "refresh" else [*self._logged(without_rows), refresh]
+            return [refresh] if creation.kind == "refresh" else [*self._logged(self._with_times(without_rows)), refresh]
         if is_about_rows(sql) and creation.kind != "refresh":
             return []
         if creation.kind == "table" and creation.query:
@@ -92,7 +113,35 @@ class _Translation:
         type, node = _root_of(tree_of(stmt.sql))
         if type == "DropOwnedStmt":
             return self._revocations([self._role_of(item["RoleSpec"]) for item in node["roles"]])
-        return [logged for part in _by_grantee(stmt) for logged in self._logged(part)]
+        keys = self._invalidated_keys() if read_switch(stmt.sql) else []
+        return keys + [logged for part in _by_grantee(stmt) for logged in self._logged(self._with_times(part))]
+
+    def _with_times(self, sql: str) -> str:
+        """Writes out 'now' and the like as the dry run has done, since the source has another clock."""
+        if not mentions_relative_time(sql):
+            return sql
+        connection = self._embedded.connection
+        try:
+            connection.run(f"BEGIN; {set_clock_sql(self._request.now_us, self._request.session)}")
+            enter(self._embedded, self._request.times)
+            return StatementText(sql, TextKind.DDL).edited(ddl_time_literals(connection, sql)).sql
+        finally:
+            self._embedded.roll_back()
+
+    def _invalidated_keys(self) -> list[LoggedStatement]:
+        """Adds those foreign keys anew that DISABLE TRIGGER ALL has made NOT VALID. PostgreSQL leaves them valid."""
+        logged = []
+        for key in self._plan.planned.change.put:
+            old = self._entries.table(key.name)
+            if key.kind == EntryKind.FOREIGN_KEY and old and key.may_have_orphans and not old.may_have_orphans:
+                child = self._entries.by_name[key.depends_on[0]]
+                sql = f"ALTER TABLE {child.sql_name} DROP CONSTRAINT {quote(key.short_name)}; {key.script}"
+                logged.append(self._as_owner(child, sql))
+        return logged
+
+    def _as_owner(self, entry: TableDef, sql: str) -> LoggedStatement:
+        """Returns a statement of the store's own wording, which changes the entry."""
+        return LoggedStatement(sql, self._names[self._actor(self._owners([entry]))], {"search_path": "public"})
 
     def _revocations(self, grantees: list[int]) -> list[LoggedStatement]:
         """Words a DROP OWNED as the REVOKEs of the objects' owners. No ordinary role could run it at the source."""
@@ -104,9 +153,7 @@ class _Translation:
             is_database = entry.name == self._database.name
             if (is_database or entry.kind in OWNED_KINDS) and (name := self._name_of(grantee)):
                 target = f"DATABASE {quote(self._source.database)}" if is_database else _target_of(entry)
-                if (actor := self._actor([], [entry])) is not None:
-                    sql = f"REVOKE ALL ON {target} FROM {quote(name)} CASCADE"
-                    logged.append(LoggedStatement(sql, self._names[actor], {"search_path": "public"}, (name,)))
+                logged.append(self._as_owner(entry, f"REVOKE ALL ON {target} FROM {quote(name)} CASCADE"))
         return logged
 
     def _of_database(self, stmt: StatementText) -> list[LoggedStatement]:
@@ -128,40 +175,41 @@ class _Translation:
         return [logged for part in texts for logged in self._logged(part)]
 
     def _logged(self, sql: str) -> list[LoggedStatement]:
-        """Returns the statement for the source, or none if it is a change of privileges that cannot be made there."""
+        """Returns the statement for the source, or none if it revokes from a role that has nothing there."""
         tree = tree_of(sql)
         if feature := unknown_feature(self._source, self._entries, sql, tree):
             raise self._refusal(f"it has version {self._source.version}, and lacks {feature}")
         self._refuse_temporary(tree)
         type, node = _root_of(tree)
         named = {token: self._role_of(spec) for token, spec in _role_tokens(sql, tree)}
-        names = {token: self._name_of(role) for token, role in named.items()}
-        actor = self._actor(self._required_roles(type, node))
-        if type == "AlterRoleSetStmt" and actor != ADMIN:  # no member of a role may change its settings
-            actor = next((role for role in named.values() if role in self._source.actors), None)
-        changes_privileges = syntax_of(sql).changes_privileges
-        if actor is None or not all(names.values()):
-            reason = (
-                "it has no role for one of those named"
-                if actor
-                else "the mover cannot act there as a role that may do this"
-            )
-            if not changes_privileges:
-                raise self._refusal(reason)
-            # Operators must be able to let somebody in, and to lock somebody out, at any time.
-            message = f"the PostgreSQL database that follows this one does not get this change, because {reason}"
-            self._plan.warnings = [
-                *self._plan.warnings,
-                {"severity": "WARNING", "sqlstate": "01000", "message": message},
-            ]
-            return []
-        edits = [(token, quote(role)) for token, role in names.items()]
-        edits += _user_triggers(sql) if type == "AlterTableStmt" and actor != ADMIN else []
+        for role in [role for role in named.values() if not self._name_of(role)]:
+            if _revokes(type, node):
+                return []
+            remedy = "Create that role there and start the mover again, or GRANT it one of the moved roles"
+            raise self._refusal(f'it has no role for "{self._store_name_of(role)}"', remedy)
+        syntax = syntax_of(sql)
+        is_transfer = syntax.changes_owner or type == "ReassignOwnedStmt"
+        if type == "AlterRoleSetStmt" and (own := [role for role in named.values() if role in self._source.actors]):
+            actor = own[0]  # no member of a role may change its settings
+        elif is_transfer:
+            actor = self._actor_of_transfer([role for role in named.values() if role != DATABASE_OWNER])
+        else:
+            actor = self._actor(self._required_roles(type, node))
+        if not self._may_run_code(actor) and (code := unchecked_code(self._embedded, tree, is_transfer)):
+            name = self._names[actor]
+            remedy = "Log in as a superuser" if actor == ADMIN else "Log in as a member of that role or as a superuser"
+            raise self._refusal(f'{code} would give a writer the rights of "{name}" there', remedy)
+        switch = read_switch(sql)
+        # The others create nothing, and some need the rights of a superuser.
+        may_create = not (switch or syntax.changes_privileges or database_commands.is_database_command(sql))
+        if actor != self._author and (may_create or type == "AlterDefaultPrivilegesStmt"):
+            raise NeedsOtherRole(actor)
+        edits = [(token, quote(self._name_of(role))) for token, role in named.items()]
+        edits += switch.edits if switch and actor != ADMIN else []
         sql = StatementText(sql, TextKind.DDL).edited(edits).sql
         is_enum = type == "CreateEnumStmt" or (type == "AlterEnumStmt" and "oldVal" not in node)
         enum = node["typeName"][-1]["String"]["sval"] if is_enum else ""
-        named_roles = tuple(names.values()) if changes_privileges else ()
-        return [LoggedStatement(sql, self._names[actor], self._settings(), named_roles, enum)]
+        return [LoggedStatement(sql, self._names[actor], self._settings(), enum)]
 
     def _settings(self) -> dict[str, str]:
         times = self._request.times
@@ -177,10 +225,10 @@ class _Translation:
             if own and any(temporary.schema_of(entry.name) == own for entry in mentioned):
                 raise self._refusal(f'it does not have the temporary "{relation}"')
 
-    def _refusal(self, reason: str) -> BadRequest:
+    def _refusal(self, reason: str, remedy: str = "Change the statement") -> BadRequest:
         message = (
             f'the PostgreSQL database from which "{self._database.short_name}" was moved still follows it, and could '
-            f"not run this statement, because {reason}; nothing was changed. Change the statement, or run "
+            f"not run this statement, because {reason}; nothing was changed. {remedy}, or run "
             "`txstore move finish`, which gives up the way back"
         )
         return BadRequest(message, sqlstate="55000")
@@ -188,60 +236,87 @@ class _Translation:
     # -- roles
 
     def _role_of(self, spec: Node) -> int:
-        """Returns the role that a RoleSpec stands for. An author whom the source lacks is replaced by its actor."""
+        """Returns the role that a RoleSpec stands for. All superusers count as one."""
         if "rolename" in spec:
             role = self._roles.by_name.get(spec["rolename"])
-            return DATABASE_OWNER if role is None else role.id
-        return self._author if self._author in self._names else self._actor([]) or self._author
+        elif spec["roletype"] == "ROLESPEC_SESSION_USER":
+            role = self._roles.by_id[self._request.context.session_role_id]
+        else:
+            role = self._roles.by_id[self._author]
+        if role is None:
+            return DATABASE_OWNER
+        return ADMIN if role.is_superuser else role.id
 
     def _name_of(self, role: int) -> str:
-        """Returns the name of a role at the source, or "" if that name belongs to somebody else there."""
+        """Returns the name of a role at the source, or "" if that has none for it."""
         if role in self._names:
             return self._names[role]
-        own_name = "pg_database_owner" if role == DATABASE_OWNER else self._roles.by_id[role].name
-        is_taken = role == ADMIN or own_name in self._names.values() or own_name == self._source.mover
-        return "" if is_taken else own_name
+        own_name = self._store_name_of(role)
+        return own_name if own_name in self._source.other_roles else ""
+
+    def _store_name_of(self, role: int) -> str:
+        return "pg_database_owner" if role == DATABASE_OWNER else self._roles.by_id[role].name
 
     def _required_roles(self, type: str, node: Node) -> list[int]:
-        """Returns the roles whose own objects or default privileges the statement is about."""
-        if type == "ReassignOwnedStmt":
-            return [self._role_of(item["RoleSpec"]) for item in node["roles"]]
+        """Returns the roles whose objects or default privileges the statement is about."""
+        if type == "CreateSchemaStmt" and "authrole" in node:
+            return [self._role_of(node["authrole"])]
         if type == "AlterDefaultPrivilegesStmt":
             specs = [spec for key, spec in nodes_in({"options": node.get("options")}) if key == "RoleSpec"]
-            return list(map(self._role_of, specs)) or [self._author]
-        return []
+            return list(map(self._role_of, specs))
+        # A GRANT without the owner's rights would only warn.
+        is_own_grant = self._author in self._source.actors and ADMIN not in self._roles.of(self._author)
+        return self._owners(self._old_entries()) if type == "GrantStmt" and not is_own_grant else []
 
-    def _actor(self, required: list[int], changed: Sequence[TableDef] = ()) -> int | None:
+    def _may_run_code(self, actor: int) -> bool:
+        """Returns whether the user has the actor's rights at the source, and not only as one of the store's writers."""
+        login = self._request.context.session_role_id
+        is_superuser = login == ADMIN or self._roles.by_id[login].is_superuser
+        return is_superuser or (actor != ADMIN and actor in self._roles.of(login))
+
+    def _old_entries(self) -> list[TableDef]:
+        """Returns the entries that the plan changes, as they were before it."""
+        change = self._plan.planned.change
+        ids = [*change.dropped, *[entry.id for entry in change.put]]
+        return [self._entries.by_id[id] for id in ids if id in self._entries.by_id]
+
+    def _owners(self, entries: list[TableDef]) -> list[int]:
+        owned = [entry for entry in entries if entry.kind in OWNED_KINDS or entry.name == self._database.name]
+        owners = [entry.privileges.owner for entry in owned]
+        return [self._database_owner if owner == DATABASE_OWNER else owner for owner in owners]
+
+    def _actor_of_transfer(self, named: list[int]) -> int:
+        """Returns the actor of a change of owners, which needs the privileges of the old and the new ones."""
+        if not set(named) <= set(self._source.actors):
+            raise self._refusal("the mover cannot act there as the new owner", _MEMBERSHIP_REMEDY)
+        return self._actor([*named, *self._owners(self._old_entries())])
+
+    def _actor(self, required: list[int]) -> int:
         """Returns the role as which the source runs the statement, which has the privileges of the `required` ones.
 
         That is the author if the mover can act as it. But a superuser of the store is none at the source, so it acts as
-        the owner of what it changes.
+        the owner of what it changes. Raises BadRequest if there is no such role.
         """
         roles = self._roles
-        change = self._plan.planned.change
-        changed = changed or [*[self._entries.by_id[id] for id in change.dropped], *change.put]
-        old_entries = [self._entries.by_id.get(entry.id) for entry in changed if entry.kind in OWNED_KINDS]
-        owners = [entry.privileges.owner for entry in old_entries if entry is not None]
-        if all(entry.kind == EntryKind.DATABASE for entry in changed) and not required:
-            required = [require_database(self._entries.table, self._database.short_name).privileges.owner]
+        if not required and {entry.kind for entry in self._plan.planned.change.put} == {EntryKind.DATABASE}:
+            required = [self._database_owner]
+        owners = self._owners(self._old_entries())
         first = [*owners, self._author] if ADMIN in roles.of(self._author) else [self._author, *owners]
-        candidates = [*required, *first, ADMIN, self._database.privileges.owner, *self._source.actors]
-        for role in candidates:
+        for role in [*required, *first, ADMIN, self._database_owner, *self._source.actors]:
             may_act = role in self._source.actors and roles.is_member(self._author, role)
             if may_act and all(roles.is_member(role, other) for other in required):
                 return role
-        return None
+        raise self._refusal("the mover cannot act there as a role that may do this", _MEMBERSHIP_REMEDY)
+
+
+def _revokes(type: str, node: Node) -> bool:
+    grant = node["action"] if type == "AlterDefaultPrivilegesStmt" else node
+    return type in ("GrantStmt", "AlterDefaultPrivilegesStmt") and not grant.get("is_grant")
 
 
 def _target_of(entry: TableDef) -> str:
     """Returns what follows ON in a REVOKE of the entry's privileges."""
     return f"{OWNED_KINDS[entry.kind][1]} {entry.sql_name}"
-
-
-def _user_triggers(sql: str) -> list[tuple[Token, str]]:
-    """Returns the edits with which ALTER TABLE leaves the triggers of foreign keys alone, which needs no superuser."""
-    pairs = pairwise(tokenize(sql))
-    return [(token, "USER") for before, token in pairs if (before.text, token.text) == ("trigger", "all")]
 
 
 def _root_of(tree: Node) -> tuple[str, Node]:

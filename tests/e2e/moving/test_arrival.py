@@ -243,7 +243,7 @@ def test_the_way_back_refreshes_only_the_views_that_the_store_has_refreshed(move
 
 
 @pytest.mark.long
-def test_a_view_with_an_unfit_row_refuses_the_cutover_and_one_that_differs_is_named_on_return(move: Move) -> None:
+def test_a_view_with_an_unfit_row_refuses_the_cutover_and_a_random_one_returns_with_its_rows(move: Move) -> None:
     move.source.execute("""CREATE MATERIALIZED VIEW due AS
         SELECT make_date(CASE count(*) WHEN 2 THEN 20200 ELSE 2020 END, 1, 1) AS day, random() FROM notes""")
     move.follow()
@@ -251,7 +251,8 @@ def test_a_view_with_an_unfit_row_refuses_the_cutover_and_one_that_differs_is_na
     move.source.execute(f"{ADD_NOTE}; REFRESH MATERIALIZED VIEW due")
     move.run("cutover", "--yes")
     move.store.execute("REFRESH MATERIALIZED VIEW due")
-    assert "have other rows there than in the store: public.due" in move.run("back", "--yes")
+    assert "materialized" not in move.run("back", "--yes")
+    assert move.at_source("SELECT random FROM due") == in_store(move, "SELECT random FROM due")
 
 
 # -- roles

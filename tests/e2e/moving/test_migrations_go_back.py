@@ -98,6 +98,14 @@ CASES = {
         "ALTER TABLE book ADD made timestamptz DEFAULT now(); INSERT INTO book VALUES (4, 1, 'four', '2001-01-01')",
         "ALTER TABLE visit ADD id uuid DEFAULT gen_random_uuid(), ADD number serial",
         "SET LOCAL TimeZone = 'Asia/Tokyo'; ALTER TABLE author ADD since timestamptz DEFAULT '2020-01-01'",
+        "ALTER TABLE author ADD seen timestamptz DEFAULT 'now', ADD word text DEFAULT 'now'",
+    ],
+    "materialized views": [
+        """CREATE MATERIALIZED VIEW drawn AS SELECT id, random(), now() FROM book; CREATE UNIQUE INDEX ON drawn (id);
+        CREATE MATERIALIZED VIEW pages AS SELECT page FROM visit; DELETE FROM visit WHERE page = 'b'""",
+        "DELETE FROM book WHERE id = 1; REFRESH MATERIALIZED VIEW CONCURRENTLY drawn",
+        "REFRESH MATERIALIZED VIEW drawn WITH NO DATA",
+        "REFRESH MATERIALIZED VIEW drawn; ALTER MATERIALIZED VIEW drawn RENAME TO lots",
     ],
     "savepoints and code": [
         """BEGIN; CREATE TABLE kept (id int); SAVEPOINT s; CREATE TABLE undone (id int); ALTER TABLE book DROP title;
@@ -258,7 +266,7 @@ def moved(tmp_path_factory: pytest.TempPathFactory, sql_server: SqlServer, admin
 
 
 @pytest.mark.parametrize(
-    "case", [*list(CASES)[:4], *(pytest.param(c, marks=pytest.mark.long) for c in list(CASES)[4:])]
+    "case", [*list(CASES)[:5], *(pytest.param(c, marks=pytest.mark.long) for c in list(CASES)[5:])]
 )
 def test_a_migration_leaves_both_sides_equal(moved: Moved, case: str) -> None:
     with moved.own_schema():
@@ -313,7 +321,13 @@ def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(mov
         moved.store.execute("ALTER TABLE book ADD CHECK (checked(id))")
         superuser.execute("ALTER TABLE trial.author ADD CHECK (trial.checked(id))")
         superuser.execute("CREATE ROLE stranger")
-        superuser.execute("GRANT SELECT ON trial.book TO stranger, reporter")
+        for sql in ("GRANT SELECT ON trial.book TO stranger, reporter", "ALTER TABLE trial.book OWNER TO stranger"):
+            with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match='no role for "stranger"'):
+                superuser.execute(sql)
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="as the new owner"):
+            superuser.execute("ALTER TABLE trial.book OWNER TO reporter")
+        superuser.execute("GRANT SELECT ON trial.book TO reporter; REVOKE ALL ON trial.book FROM stranger")
+        superuser.execute("CREATE TABLE trial.shelf (id serial PRIMARY KEY)")
         superuser.execute("DROP OWNED BY mover")
         moved.catch_up()
         moved.assert_equal()
@@ -321,11 +335,11 @@ def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(mov
 
         superuser.execute("ALTER TABLE trial.book ADD FOREIGN KEY (id) REFERENCES trial.author")
         superuser.execute("ALTER TABLE trial.book DISABLE TRIGGER ALL; ALTER TABLE trial.book ENABLE TRIGGER ALL")
-        superuser.execute("ALTER TABLE trial.book VALIDATE CONSTRAINT book_id_fkey")  # the store has made it NOT VALID
         superuser.execute("DROP OWNED BY reporter")
         moved.catch_up()
         moved.assert_equal()
         assert moved.move.at_source(may_read) == [(False,)]
+        assert "DIFFERENT" not in moved.move.run("verify")
 
 
 def test_a_killed_mover_leaves_no_half_migration_and_the_next_one_applies_it_once(moved: Moved) -> None:

@@ -697,7 +697,7 @@ def test_nothing_commits_behind_the_fence_although_writers_take_the_tables_in_al
 
 
 def test_the_fence_of_a_superuser_refuses_ddl_and_stays_until_its_schema_is_dropped(db):
-    db.publish("CREATE TABLE a (n int)")
+    db.publish("CREATE TABLE a (n int); CREATE MATERIALIZED VIEW one AS SELECT 1")
     admin = db.connect("postgres")
     with closing(db.source_of("postgres").connect()) as conn:
         write_fence.raise_write_fence(conn, db.name, TIMEOUT_S)
@@ -707,6 +707,7 @@ def test_the_fence_of_a_superuser_refuses_ddl_and_stays_until_its_schema_is_drop
     assert db.rows("SELECT pubname FROM pg_publication UNION SELECT slot_name FROM pg_replication_slots") == []
     assert db.rows("SELECT relreplident FROM pg_class WHERE relname IN ('a', 'position')") == [("d",)]
     refused = ["CREATE TABLE b AS SELECT 1", "ALTER TABLE a DISABLE TRIGGER USER", "DROP TABLE a", "DELETE FROM a"]
+    refused += ["REFRESH MATERIALIZED VIEW one"]
     for conn, statement in itertools.product([db.app, admin], refused):
         with pytest.raises(ReadOnlySqlTransaction):
             conn.execute(statement)

@@ -37,15 +37,20 @@ def namespace(cluster: Cluster, database: str) -> str:
     raise MoveError(f"the store has no database {one_line(database)}: abandon the move, and start it again")
 
 
-def user_objects(definitions: Iterable[DefinitionVersion], kind: str, prefix: str) -> dict[Name, DefinitionVersion]:
-    """Returns the lasting tables or sequences of users in the namespace `prefix`, without materialized views."""
+def user_objects(
+    definitions: Iterable[DefinitionVersion], kind: str, prefix: str, are_views: bool = False
+) -> dict[Name, DefinitionVersion]:
+    """Returns the lasting tables or sequences of users in the namespace `prefix`.
+
+    With `are_views`, it returns the materialized views in place of the other tables.
+    """
     return {
         _name_of(version.object): version
         for version in definitions
         if version.object.kind == kind
         and namespace_of(version.object.name) == prefix
         and not version.is_staged
-        and not schema.is_materialized(version.object)
+        and schema.is_materialized(version.object) == are_views
         and not temporary.schema_of(version.object.name)
         and schema.is_users_name(version.object.local_name)
     }

@@ -12,7 +12,8 @@ statements took turns. So the source gets it in three steps, within one transact
 
 The statements thus meet only rows that they have met in the store too, and so pass the same checks. A table that the
 store has copied, as for a new type, is emptied in the first step and filled in the last. So is one that fails a check
-nonetheless, as when a new foreign key finds no parent before the last step.
+nonetheless, as when a new foreign key finds no parent before the last step. A materialized view that
+the commit has filled then gets the store's rows too, because its query could give others.
 
 *Left out*: the values of sequences, which the mover sets when it returns to the source.
 See docs/architecture/features.md#backups.
@@ -217,7 +218,7 @@ class WayBack:
                     migrator.run()
                     self._adopt_source(new)
                     self._insert_new_rows(old, new, kept - set(old.ids_of(emptied) if old else ()), changed)
-                    migrator.fill_views()
+                    self._fill_views(new, migrator.filled_views())
                 break
             except StatementFailed as failure:
                 suspects = names | {name for name, table in before.items() if table.oid == failure.table}
@@ -270,6 +271,16 @@ class WayBack:
         for page in reading.version_pages(self._cluster, new.ids_of(replaced), 0, new.ts):
             stage.add(_images(page, by_id, [Sign.GAINED]))
         stage.apply()
+
+    def _fill_views(self, catalog: _Catalog, views: list[Table]) -> None:
+        versions = reading.user_objects(catalog.definitions.values(), schema.TABLE, self._namespace, are_views=True)
+        for view in views:
+            version = versions[view.schema, view.name]
+            stage = Stage(self._conn, self._name, for_views=True)
+            stage.empty(view)
+            for page in reading.version_pages(self._cluster, [version.object.id], 0, catalog.ts):
+                stage.add(_images(page, {version.object.id: (view, version)}, [Sign.GAINED]))
+            stage.apply()
 
     # -- the position
 

@@ -8,28 +8,27 @@ text there, so it never runs twice. An operator can add a text for a statement o
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import psycopg
 from psycopg.sql import SQL, Identifier
 
 from txstore.protocol.schema_log import LoggedStatement
 from txstore.server.backups.terminal import one_line
+from txstore.server.moving.changes import Table
 from txstore.server.moving.errors import Blocked, SchemaChanged, SourceUnavailable
 from txstore.server.moving.source import write_fence
 from txstore.server.moving.source.address import Connection, move_error
+from txstore.server.moving.source.catalog import materialized_views
 from txstore.server.moving.source.locks import write_fence_pass
 from txstore.server.moving.source.owners import run_as, run_as_owner
 
 _CREATE_REPLACEMENTS = "CREATE TABLE IF NOT EXISTS {name}.replacements (id text PRIMARY KEY, sql text NOT NULL)"
 _MARK_AS_DONE = "INSERT INTO {name}.replacements SELECT unnest(%s::text[]), '' ON CONFLICT (id) DO UPDATE SET sql = ''"
 _REPLACEMENTS = "SELECT id, sql FROM {name}.replacements WHERE id = ANY(%s)"
-_HAS_ROLES = "SELECT %s::text[] <@ ARRAY(SELECT rolname::text FROM pg_roles)"
 _FIND_TABLE = "SELECT to_regclass(quote_ident(%s) || '.' || quote_ident(%s))::oid"
 # The store names a view as for the search path "public".
 _FIND_VIEW = """SELECT to_regclass(CASE cardinality(parse_ident(%(view)s)) WHEN 1 THEN 'public.' ELSE '' END
     || %(view)s)::oid"""
-_NAME_OF_VIEW = "SELECT oid::regclass::text FROM pg_class WHERE oid = %s::oid"
+_UNPOPULATED_VIEW = "SELECT oid::regclass::text FROM pg_class WHERE oid = %s::oid AND NOT relispopulated"
 # A view's query and the functions that it calls expect the settings of the database, and not those of a mover.
 _USUAL_SETTINGS = "; ".join(
     f"SET LOCAL {setting} TO DEFAULT"
@@ -64,7 +63,7 @@ class Migrator:
         self._conn = conn
         self._name = name
         self._statements = statements
-        self._views: list[int] = []  # the oids of those to refresh
+        self._views: dict[int, bool] = {}  # whether the source has populated them, by the oids of the filled ones
 
     @property
     def changes_schema(self) -> bool:
@@ -76,24 +75,37 @@ class Migrator:
     def run(self) -> None:
         """Runs all statements in the open transaction, and extends the write fence to the new tables."""
         self._conn.execute(write_fence_pass(self._name))
-        self._views = []
+        self._views = {}
         for id, sql in self._texts().items():
             if view := self._statements[id].view:
-                self._views += [oid for (oid,) in self._conn.execute(_FIND_VIEW, {"view": view})]
+                ((oid,),) = self._conn.execute(_FIND_VIEW, {"view": view})
+                self._views[oid] = self._populate(oid)
             else:
                 self._run(id, sql)
         self._mark_as_done(list(self._statements))
         write_fence.extend_write_fence(self._conn, self._name)
 
-    def fill_views(self) -> None:
-        """Refreshes the materialized views that the store has filled. Call it once the tables have their rows.
+    def filled_views(self) -> list[Table]:
+        """Returns the materialized views that need the store's rows. Call it once the tables have theirs."""
+        for oid in [oid for oid, is_populated in self._views.items() if not is_populated]:
+            self._populate(oid)
+        views = materialized_views(self._conn) if self._views else []
+        return [view.table for view in views if view.is_populated and view.table.oid in self._views]
 
-        A view whose query fails must not hold up the tables. It keeps its rows, and `verify` reports that.
+    def _populate(self, oid: int) -> bool:
+        """Makes a view readable, which only a run of its query can. Returns False if that fails.
+
+        Such a view must not hold up the tables, and `verify` reports it.
         """
-        for oid in reversed(dict.fromkeys(reversed(self._views))):  # the last refresh of each counts
-            for (view,) in self._conn.execute(_NAME_OF_VIEW, [oid]).fetchall():
-                with suppress(psycopg.DatabaseError), self._conn.transaction():
+        for (view,) in self._conn.execute(_UNPOPULATED_VIEW, [oid]).fetchall():
+            try:
+                with self._conn.transaction():
                     run_as_owner(self._conn, oid, f"{_USUAL_SETTINGS}; REFRESH MATERIALIZED VIEW {view}")
+            except psycopg.DatabaseError as error:
+                if _is_passing(error):
+                    raise
+                return False
+        return True
 
     def commit_labels(self) -> bool:
         """Adds the new labels of enums in a transaction of their own, and returns whether there were any.
@@ -121,10 +133,6 @@ class Migrator:
 
     def _run(self, id: str, sql: str) -> None:
         statement = self._statements[id]
-        if statement.named_roles and self._conn.execute(_HAS_ROLES, [list(statement.named_roles)]).fetchone() != (
-            True,
-        ):
-            return
         # The store has checked the bodies of functions, unless its client has asked it not to.
         settings = {**statement.settings, "check_function_bodies": "off"}
         steps = [SQL("SELECT pg_catalog.set_config({}, {}, true)").format(*item) for item in settings.items()]
@@ -132,8 +140,7 @@ class Migrator:
             with self._conn.transaction():
                 run_as(self._conn, statement.role, f"{SQL('; ').join(steps).as_string(self._conn)}; {sql}")
         except psycopg.Error as error:
-            is_passing = isinstance(move_error(error), SourceUnavailable | Blocked)
-            if is_passing or isinstance(error, psycopg.errors.UnsafeNewEnumValueUsage):
+            if _is_passing(error) or isinstance(error, psycopg.errors.UnsafeNewEnumValueUsage):
                 raise
             raise self._failure(id, sql, error) from error
 
@@ -148,3 +155,7 @@ class Migrator:
             f"its place, or none, first run there: INSERT INTO {self._name}.replacements VALUES ('{id}', '')"
         )
         return StatementFailed(one_line(message), table or 0)
+
+
+def _is_passing(error: psycopg.Error) -> bool:
+    return isinstance(move_error(error), SourceUnavailable | Blocked)

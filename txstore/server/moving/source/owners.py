@@ -8,6 +8,9 @@ it leave a setting, a cursor or a deferred trigger behind for the mover. Postgre
 So each owner gets a *runner*: a temporary table with one row, and an index whose condition runs the statements. These
 go in through settings, and their rows come back as notices.
 
+PostgreSQL lets statements write a materialized view only while a REFRESH … CONCURRENTLY applies its differences. So for
+such statements, the runner is in turn analysed by the condition of an index on a scratch view that is being refreshed.
+
 *Invariant*: the mover itself uses the tables of users only in ways that plan no query, such as LOCK and COPY.
 """
 
@@ -65,7 +68,19 @@ CREATE TABLE {{runner}} AS SELECT true AS flag;
 CREATE INDEX ON {{runner}} (flag) WHERE pg_temp.txstore_condition(flag);
 ALTER TABLE {{runner}} ALTER flag SET STATISTICS 0, OWNER TO {{owner}}"""
 _RUN = """SET LOCAL txstore.owner = {owner}; SET LOCAL txstore.commands = {commands}; SET LOCAL txstore.query = {query};
-    ANALYZE {runner}"""
+    {start}"""
+_WITHIN_REFRESH = """
+CREATE OR REPLACE FUNCTION pg_temp.txstore_start() RETURNS bool LANGUAGE plpgsql
+    AS $$ BEGIN EXECUTE pg_catalog.current_setting('txstore.start'); RETURN false; END $$;
+CREATE OR REPLACE FUNCTION pg_temp.txstore_starting(bool) RETURNS bool IMMUTABLE LANGUAGE plpgsql
+    AS 'BEGIN RETURN pg_temp.txstore_start(); END';
+SET LOCAL txstore.start = '';
+CREATE MATERIALIZED VIEW {scratch} AS SELECT true AS flag WHERE pg_catalog.current_setting('txstore.start') <> '';
+CREATE UNIQUE INDEX ON {scratch} (flag);
+CREATE INDEX ON {scratch} (flag) WHERE pg_temp.txstore_starting(flag);
+SET LOCAL txstore.start = {start};
+REFRESH MATERIALIZED VIEW CONCURRENTLY {scratch};
+DROP MATERIALIZED VIEW {scratch}"""
 
 
 def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = "") -> Composed:
@@ -81,7 +96,7 @@ def _owner_of(conn: Connection, relation: int) -> str:
     raise SourceUnavailable("a table or a sequence was dropped at the source meanwhile")
 
 
-def _role_sql(conn: Connection, role: str, commands: str, query: str) -> Composed:
+def _role_sql(conn: Connection, role: str, commands: str, query: str, scratch_schema: str = "") -> Composed:
     row = conn.execute(_FIND_RUNNER, [role]).fetchone()
     if row is None:
         raise MoveError(f"the source has no role {Identifier(role).as_string()} any more: create it again")
@@ -89,18 +104,26 @@ def _role_sql(conn: Connection, role: str, commands: str, query: str) -> Compose
     runner = Identifier("pg_temp", runner_name)
     if not has_runner:
         conn.execute(SQL(_CREATE_RUNNER).format(runner=runner, owner=Identifier(role)))
-    return SQL(_RUN).format(owner=role, commands=commands, query=query, runner=runner)
+    start = SQL("ANALYZE {}").format(runner)
+    if scratch_schema:
+        start = SQL(_WITHIN_REFRESH).format(scratch=Identifier(scratch_schema, "scratch"), start=start.as_string(conn))
+    return SQL(_RUN).format(owner=role, commands=commands, query=query, start=start)
 
 
-def run_as_owner(conn: Connection, relation: int, commands: str = "", query: str = "") -> list[tuple[Any, ...]]:
+def run_as_owner(
+    conn: Connection, relation: int, commands: str = "", query: str = "", scratch_schema: str = ""
+) -> list[tuple[Any, ...]]:
     """Works like `run_as`, for the owner of the relation with this oid."""
-    return run_as(conn, _owner_of(conn, relation), commands, query)
+    return run_as(conn, _owner_of(conn, relation), commands, query, scratch_schema)
 
 
-def run_as(conn: Connection, role: str, commands: str = "", query: str = "") -> list[tuple[Any, ...]]:
+def run_as(
+    conn: Connection, role: str, commands: str = "", query: str = "", scratch_schema: str = ""
+) -> list[tuple[Any, ...]]:
     """Runs the `commands` and then the `query` as the role with this name. Raises psycopg's errors.
 
-    Returns the query's rows, with their values as in JSON. Settings that the commands change end with the call.
+    Returns the query's rows, with their values as in JSON. Settings that the commands change end with the call. With a
+    `scratch_schema` of the mover, the statements may write the role's materialized views.
     """
     rows: list[tuple[Any, ...]] = []
     is_done = False
@@ -111,7 +134,7 @@ def run_as(conn: Connection, role: str, commands: str = "", query: str = "") -> 
         if notice.sqlstate == _ROW:
             rows.append(json.loads(notice.message_primary or "", object_pairs_hook=_values))
 
-    statements = _role_sql(conn, role, commands, query)
+    statements = _role_sql(conn, role, commands, query, scratch_schema)
     conn.add_notice_handler(on_notice)
     try:
         conn.execute(statements)

@@ -94,12 +94,14 @@ def image_of(values: Iterable[str | None]) -> str:
 class Stage:
     """Collects the images of one transaction at the source, and applies them. Create it within that transaction.
 
-    `name` is that of the move. The methods raise psycopg's errors, and Diverged if a change does not fit.
+    `name` is that of the move. The tables are materialized views if it is `for_views`. The methods raise psycopg's
+    errors, and Diverged if a change does not fit.
     """
 
-    def __init__(self, conn: Connection, name: str) -> None:
+    def __init__(self, conn: Connection, name: str, for_views: bool = False) -> None:
         self._conn = conn
         self._name = name
+        self._scratch_schema = name if for_views else ""
         self._signs: dict[Table, set[Sign]] = {}
         self._commands: dict[Table, list[Composable]] = {}  # these come before the images
         conn.execute(f"{write_fence_pass(name)}; {_BEGIN}")
@@ -162,7 +164,8 @@ class Stage:
     def _run(self, table: Table, commands: Composable, query: Composable | None = None) -> list[tuple[Any, ...]]:
         """Runs the commands and then the query as the table's owner, and returns the query's rows."""
         script = f"{_USUAL_PATH}; {commands.as_string(self._conn)}"
-        return run_as_owner(self._conn, table.oid, script, query.as_string(self._conn) if query else "")
+        query_text = query.as_string(self._conn) if query else ""
+        return run_as_owner(self._conn, table.oid, script, query_text, self._scratch_schema)
 
     def _alter_trigger(self, table: Table, trigger: str, action: str) -> None:
         statement = SQL("ALTER TABLE ONLY {} {} TRIGGER {}").format(_name_of(table), SQL(action), Identifier(trigger))

@@ -51,7 +51,7 @@ _REFUSE_DDL = """IF TG_EVENT = 'sql_drop' THEN
             WHERE original AND NOT is_temporary AND coalesce(schema_name, object_name, '') <> '{name}';
         ELSE
             PERFORM FROM pg_event_trigger_ddl_commands()
-            WHERE coalesce(schema_name, '') NOT IN ('pg_temp', '{name}') AND TG_TAG <> 'REFRESH MATERIALIZED VIEW';
+            WHERE coalesce(schema_name, '') NOT IN ('pg_temp', '{name}');
         END IF;
         IF FOUND THEN {refuse} END IF;"""
 _EVENT_TRIGGER = """DROP EVENT TRIGGER IF EXISTS {name}_{event};
