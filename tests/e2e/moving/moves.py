@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,7 +16,8 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from tests.e2e.moving.rehearsal.testbed import Command, Connection
-from tests.support.cluster import LocalCluster
+from tests.support.cluster import ROOT, LocalCluster
+from tests.support.postgres import BINARIES_15
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
@@ -27,6 +30,18 @@ SCHEMA = """CREATE TABLE notes (id serial PRIMARY KEY, body text);
 ADD_NOTE = "INSERT INTO notes (body) VALUES ('new') RETURNING id"
 NOTES = "SELECT id, body FROM notes ORDER BY id"
 MOVERS = "FROM pg_stat_activity WHERE datname = %s AND application_name = 'txstore move'"
+BUILDS = [BINARIES_15, *map(Path, os.environ.get("MOVE_SOURCES", "").split())]
+MIGRATE = """
+import sys, django
+from django.conf import settings
+from django.core.management import call_command
+from psycopg.conninfo import conninfo_to_dict
+keywords = {name.removeprefix("db").upper(): value for name, value in conninfo_to_dict(sys.argv[1]).items()}
+apps = [f"django.contrib.{app}" for app in ("contenttypes", "auth", "sessions")]
+settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **keywords}}, INSTALLED_APPS=apps)
+django.setup()
+call_command("migrate", *sys.argv[2:])
+"""
 
 
 class Move:
@@ -136,6 +151,13 @@ def output_of(command: Command, status: int) -> str:
     output = command.expect_exit(status, TIMEOUT_S)
     assert "Traceback" not in output, output
     return output
+
+
+def migrate(address: str, *arguments: str) -> str:
+    command = [sys.executable, "-c", MIGRATE, address, *arguments]
+    return subprocess.run(
+        command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True, timeout=5 * TIMEOUT_S
+    ).stdout
 
 
 def stop(mover: Command) -> None:

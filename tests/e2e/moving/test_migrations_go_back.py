@@ -5,8 +5,6 @@ The source is PostgreSQL 15. The mover is no superuser there, and the applicatio
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -17,12 +15,12 @@ import pytest
 from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 
-from tests.e2e.moving.moves import Move, output_of, stop
+from tests.e2e.moving.moves import Move, migrate, output_of, stop
 from tests.e2e.moving.rehearsal.testbed import Connection
-from tests.support.cluster import ROOT, running_cluster
+from tests.support.cluster import running_cluster
 from tests.support.postgres import BINARIES_15, server
 from tests.support.sql_server import PASSWORD, SqlServer
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import eventually
 from txstore.errors import SnapshotTooOld
 from txstore.server.backups import dump
 from txstore.server.moving.access import Access, access_change, submit
@@ -155,17 +153,6 @@ JOBS = [
     "CREATE TEMP TABLE rows_of_job (LIKE book); INSERT INTO rows_of_job TABLE book; DROP TABLE rows_of_job",
     "VACUUM ANALYZE book",
 ]
-MIGRATE = """
-import sys, django
-from django.conf import settings
-from django.core.management import call_command
-from psycopg.conninfo import conninfo_to_dict
-keywords = {name.removeprefix("db").upper(): value for name, value in conninfo_to_dict(sys.argv[1]).items()}
-apps = [f"django.contrib.{app}" for app in ("contenttypes", "auth", "sessions")]
-settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", **keywords}}, INSTALLED_APPS=apps)
-django.setup()
-call_command("migrate", *sys.argv[2:])
-"""
 
 
 class Moved:
@@ -220,13 +207,6 @@ def contents(connection: Connection) -> Counter[tuple[str, str]]:
         queries = {table: f"SELECT whole::text FROM {table} AS whole" for (table,) in connection.execute(TABLES)}
         queries["the schema"] = SCHEMA
         return Counter((name, text) for name, sql in queries.items() for (text,) in connection.execute(sql))
-
-
-def migrate(address: str, *arguments: str) -> str:
-    command = [sys.executable, "-c", MIGRATE, address, *arguments]
-    return subprocess.run(
-        command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True, timeout=5 * TIMEOUT_S
-    ).stdout
 
 
 @pytest.fixture(scope="module")

@@ -12,10 +12,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from tests.e2e.moving.moves import Move
+from tests.e2e.moving.moves import BUILDS, Move, migrate
 from tests.e2e.moving.rehearsal.testbed import Connection
-from tests.e2e.moving.test_migrations_go_back import migrate
-from tests.e2e.moving.test_source_builds import BUILDS
 from tests.support.cluster import running_cluster
 from tests.support.postgres import server
 from tests.support.sql_server import PASSWORD, SqlServer

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -11,7 +10,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from tests.e2e.moving.moves import Move
+from tests.e2e.moving.moves import BUILDS, Move
 from tests.support import postgres
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
@@ -23,7 +22,6 @@ CREATE TABLE "a ""b" (id int, "c d" text DEFAULT ' ALTER COLUMN id SET (');
 ALTER TABLE "a ""b" ALTER "c d" SET (n_distinct = 5);
 CREATE MATERIALIZED VIEW copy AS SELECT id FROM "a ""b";
 """
-BUILDS = [postgres.BINARIES_15, *map(Path, os.environ.get("MOVE_SOURCES", "").split())]
 PASSWORD = "of the shop"
 SHOP = """
 ALTER TABLE notes OWNER TO shop;
