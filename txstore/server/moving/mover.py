@@ -394,17 +394,8 @@ class _Attempt:
     def _approach_cutover(self, order: Order) -> None:
         # Unfit rows come first, because no option overrides them.
         if self._switch.prepared_for != order.id and not self._record.state.unfit:
-            try:
-                self._views.copy()
-                if not order.accepts_differences and (differences := self._known_differences()):
-                    self._answer(order, False, differences)
-                    return
-                schema_log.open_log(self._cluster, self._database, self._control)
-                self._progress.activity = "adding the triggers to the source"
-                write_fence.prepare_write_fence(self._control, self._name, WRITE_FENCE_TIMEOUT_S)
-                self._views.copy()  # the pause would have to copy a view that was refreshed meanwhile
-            except (WriteFenceBlocked, UnfitRows) as error:
-                self._answer(order, False, _failure("cutover", error, Phase.FOLLOWING))
+            if reasons := self._prepare_cutover(order):
+                self._answer(order, False, reasons)
                 return
             self._switch.prepared_for = order.id
         is_prepared = self._switch.prepared_for == order.id
@@ -419,6 +410,20 @@ class _Attempt:
         elif has_caught_up and is_prepared and time.monotonic() - started_at <= CLOSE_ENOUGH_S:
             self._switch.paused_at = time.monotonic()
             self._enter_for(order, Phase.CUTTING_OVER)
+
+    def _prepare_cutover(self, order: Order) -> list[str]:
+        """Does the work that needs no pause of the writes. Returns the lines that refuse the cutover, or none."""
+        try:
+            self._views.copy()
+            if not order.accepts_differences and (differences := self._known_differences()):
+                return differences
+            schema_log.open_log(self._cluster, self._database, self._control)
+            self._progress.activity = "adding the triggers to the source"
+            write_fence.prepare_write_fence(self._control, self._name, WRITE_FENCE_TIMEOUT_S)
+            self._views.copy()  # the pause would have to copy a view that was refreshed meanwhile
+        except (WriteFenceBlocked, UnfitRows) as error:
+            return _failure("cutover", error, Phase.FOLLOWING)
+        return []
 
     def _known_differences(self) -> list[str]:
         """Returns the lines that refuse a cutover, or none if the sides are not known to differ."""
