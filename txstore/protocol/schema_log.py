@@ -27,8 +27,8 @@ class SourceServer(msgspec.Struct, array_like=True, frozen=True):
     `database` is the name at the source, `version` its major version, and `mover` the role of the mover. `roles` has
     the source's name for the id of each role that stands for one there, and `actors` those ids as which the mover can
     run a statement. The source lacks the built-in functions, types and collations in `missing_names`. These roles can
-    create the `extensions`, and an ordinary one can give a database the `settings`. `other_roles` are the names of the
-    source's roles for which no role of the store stands.
+    create the `extensions`, and an ordinary one can give a database the `settings`. Its `predefined_roles` mean the
+    same on both sides.
     """
 
     database: str
@@ -39,7 +39,7 @@ class SourceServer(msgspec.Struct, array_like=True, frozen=True):
     missing_names: tuple[str, ...] = ()
     extensions: tuple[str, ...] = ()
     settings: tuple[str, ...] = ()
-    other_roles: tuple[str, ...] = ()
+    predefined_roles: tuple[str, ...] = ()
 
 
 class LoggedStatement(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -185,7 +185,7 @@ class _Translation:
         for role in [role for role in named.values() if not self._name_of(role)]:
             if _revokes(type, node):
                 return []
-            remedy = "Create that role there and start the mover again, or GRANT it one of the moved roles"
+            remedy = "Create one there and start the mover again with --map-role, or GRANT it one of the moved roles"
             raise self._refusal(f'it has no role for "{self._store_name_of(role)}"', remedy)
         syntax = syntax_of(sql)
         is_transfer = syntax.changes_owner or type == "ReassignOwnedStmt"
@@ -252,7 +252,7 @@ class _Translation:
         if role in self._names:
             return self._names[role]
         own_name = self._store_name_of(role)
-        return own_name if own_name in self._source.other_roles else ""
+        return own_name if own_name in self._source.predefined_roles else ""
 
     def _store_name_of(self, role: int) -> str:
         return "pg_database_owner" if role == DATABASE_OWNER else self._roles.by_id[role].name

@@ -322,6 +322,29 @@ def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(mov
         assert "DIFFERENT" not in moved.move.run("verify")
 
 
+def test_a_grant_reaches_a_later_role_of_the_same_name_only_once_it_is_mapped(moved: Moved) -> None:
+    grant = "GRANT SELECT ON trial.book TO auditor"
+    may_read = "SELECT has_table_privilege('auditor', 'trial.book', 'SELECT')"
+    start = ("start", moved.move.address, "--yes", "--map-role")
+    with moved.own_schema(), moved.sql_server.connect(dbname=moved.move.database) as superuser:
+        superuser.execute("CREATE ROLE auditor")
+        moved.move.admin.execute("CREATE ROLE auditor")
+        moved.mover.kill()
+        moved.mover = moved.move.start_mover()
+        moved.catch_up()
+        with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match=r'no role for "auditor".*--map-role'):
+            superuser.execute(grant)
+        assert "has mapped otherwise" in output_of(moved.move.start(*start, "app=auditor"), 1)
+
+        moved.mover.kill()
+        moved.mover = moved.move.start(*start, "auditor=auditor")
+        moved.catch_up()
+        superuser.execute(grant)
+        moved.catch_up()
+        assert moved.move.at_source(may_read) == [(True,)]
+        assert "DIFFERENT" not in moved.move.run("verify")
+
+
 def test_a_killed_mover_leaves_no_half_migration_and_the_next_one_applies_it_once(moved: Moved) -> None:
     with moved.own_schema():
         moved.catch_up()

@@ -55,6 +55,8 @@ membership AS (
 SELECT oid, rolname, rolsuper, rolcanlogin, coalesce(rolvaliduntil < now(), false),
     ARRAY(SELECT DISTINCT pg_get_userbyid(roleid)::text FROM membership WHERE member = pg_roles.oid)
 FROM pg_roles WHERE oid IN (TABLE used) OR oid = 10 ORDER BY rolname"""
+_ORDINARY_ROLES = """SELECT rolname::text, oid::text FROM pg_roles
+    WHERE NOT rolsuper AND rolname !~ '^pg_' AND rolname <> session_user"""
 
 
 @dataclass
@@ -282,6 +284,25 @@ class RolePlan:
         if name not in self._existing or group not in self._existing:
             return False
         return self._existing[group].id in memberships(self._store_roles, self._existing[name].id)
+
+
+def map_further_roles(cluster: Cluster, database: str, conn: Connection, mapped: dict[str, str]) -> None:
+    """Lets roles of the store stand for roles of the source that the move has not copied, so that grants to them can
+    go back. `mapped` has the store's names by the source's. Raises MoveError, and then changes nothing.
+    """
+    follower.catch_up()
+    store_ids = {role.name: id for id, role in roles.current().items() if id >= FIRST_USER and not role.is_superuser}
+    with source_errors():
+        oids: dict[str, str] = dict(conn.execute(_ORDINARY_ROLES).fetchall())
+    settled = role_origins.read(cluster, database)
+    for source_name, name in mapped.items():
+        if source_name not in oids or name not in store_ids:
+            raise MoveError(f"--map-role {source_name}={name} needs an ordinary role with its name on each side")
+        oid = oids[source_name]
+        if any((known_oid == oid) != (known.id == store_ids[name]) for known_oid, known in settled.items()):
+            raise MoveError(f"--map-role {source_name}={name} names a role that the move has mapped otherwise")
+        settled[oid] = StoreRole(store_ids[name], name)
+    role_origins.save(cluster, database, settled)
 
 
 def _candidates(role: SourceRole, database: str) -> Iterator[str]:

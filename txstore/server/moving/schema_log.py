@@ -38,7 +38,7 @@ _ROLES = f"""
 SELECT oid, rolname::text, rolsuper, pg_has_role(oid, 'MEMBER')
     AND (NOT rolsuper OR oid IN (SELECT relowner FROM ({USER_RELATIONS}) relation WHERE relkind = 'r'))
 FROM pg_roles WHERE rolname !~ '^pg_' AND (rolsuper OR rolname <> session_user) ORDER BY 3, 4, oid DESC"""
-_ORDINARY_ROLES = "SELECT rolname::text FROM pg_roles WHERE NOT rolsuper AND rolname <> session_user"
+_PREDEFINED_ROLES = "SELECT rolname::text FROM pg_roles WHERE rolname ~ '^pg_'"
 
 
 class Migration(NamedTuple):
@@ -65,7 +65,7 @@ def open_log(cluster: Cluster, database: str, conn: Connection) -> None:
         tuple(sorted(missing_names)),
         tuple(sorted(extensions)),
         tuple(sorted(_texts(conn.execute(_SETTINGS)))),
-        tuple(sorted(_texts(conn.execute(_ORDINARY_ROLES)) - set(roles.values()))),
+        tuple(sorted(_texts(conn.execute(_PREDEFINED_ROLES)))),
     )
     cluster.execute(CREATE_TABLE, timeout=TIMEOUT_S)
     submit(cluster, [source_change(database, server)])

@@ -11,6 +11,7 @@ import time
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
@@ -29,7 +30,7 @@ from txstore.server.config.data_dir import MANAGE
 from txstore.server.management import bulk
 from txstore.server.management.questions import UNCHANGED, confirm
 from txstore.server.models import Via
-from txstore.server.moving import check, orders, status
+from txstore.server.moving import check, orders, roles, status
 from txstore.server.moving.errors import MoveError, PasswordMissing
 from txstore.server.moving.findings import listed
 from txstore.server.moving.mover import Mover, Terminal, refusal
@@ -149,8 +150,8 @@ class Command(BaseCommand):
         identity = record.read(Identity) or self._create(record, source, dict(map_role), convert_encoding, yes)
         if identity.source != source.address:
             raise MoveError(f"the database {database} is being moved from another address: {identity.source}")
-        if map_role and dict(map_role) != identity.roles:
-            raise MoveError("the move has begun with other roles: leave out --map-role, or abandon it and start again")
+        if further := dict(set(map_role) - (identity.roles or {}).items()):
+            _map_further_roles(record, source, further)
         if (state := record.read(State)) is not None and state.phase == Phase.RETURNED:
             advice = f"To move it again, first drop the store's outdated copy with `{MANAGE} move abandon`"
             raise MoveError(f"the database {database} has gone back to the source. {advice}")
@@ -175,8 +176,7 @@ class Command(BaseCommand):
         lines.append(f"It creates the database {record.database} and the missing roles in the store. Start?")
         if not yes:
             confirm("\n".join(lines))
-        what = f"move start {shlex.quote(source.address)} --database {record.database}"
-        what += "".join(f" --map-role {shlex.quote('='.join(pair))}" for pair in mapped.items())
+        what = _start_command(record, source, mapped)
         audit.logged(what, getpass.getuser(), Via.COMMAND, lambda: record.create(identity), lambda _: "has begun")
         return identity
 
@@ -252,6 +252,21 @@ def _role_pair(text: str) -> tuple[str, str]:
     if not role or not name:
         raise ArgumentTypeError("give the source's role and its name in the store, as in app=shop_app")
     return role, name
+
+
+def _start_command(record: Record, source: Source, mapped: dict[str, str]) -> str:
+    options = "".join(f" --map-role {shlex.quote('='.join(pair))}" for pair in mapped.items())
+    return f"move start {shlex.quote(source.address)} --database {record.database}{options}"
+
+
+def _map_further_roles(record: Record, source: Source, mapped: dict[str, str]) -> None:
+    state = record.read(State)
+    if state is None or state.phase != Phase.MOVED:
+        raise MoveError("the move has begun with other roles: leave out --map-role, or abandon it and start again")
+    with closing(source.connect()) as connection:
+        work = partial(roles.map_further_roles, record.cluster, record.database, connection, mapped)
+        what = _start_command(record, source, mapped)
+        audit.logged(what, getpass.getuser(), Via.COMMAND, work, lambda _: "has mapped the roles")
 
 
 def _checked(
