@@ -16,7 +16,7 @@ nonetheless, as when a new foreign key finds no parent before the last step. A m
 the commit has filled then gets the store's rows too, because its query could give others.
 
 *Left out*: the values of sequences, which the mover sets when it returns to the source.
-See docs/architecture/features.md#backups.
+See docs/architecture/features.md#moves.
 """
 
 from __future__ import annotations
