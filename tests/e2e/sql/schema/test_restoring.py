@@ -516,12 +516,12 @@ def test_roles_of_the_same_names_in_another_cluster_get_nothing(server, client, 
 
 def test_the_name_of_a_table_cannot_forge_a_line_of_the_list():
     segment = Segment([], counts={7: {"orders": [0, 1], "a\nb": [1, 0]}})
-    assert [commit.changes for commit in _commits(segment, "orders")] == ["orders: 1 deleted; a\\nb: 1 written"]
+    assert [commit.changes for commit in _commits(segment, "orders", {})] == ["orders: 1 deleted; a\\nb: 1 written"]
 
 
 def test_the_list_hides_a_staged_table_but_not_one_whose_name_begins_like_that():
     segment = Segment([], counts={7: {"orders": [0, 1], "#log": [1, 0], "#1799000-0a1b/2c3d/orders": [1, 0]}})
-    assert [commit.changes for commit in _commits(segment, "orders")] == ["orders: 1 deleted; #log: 1 written"]
+    assert [commit.changes for commit in _commits(segment, "orders", {})] == ["orders: 1 deleted; #log: 1 written"]
 
 
 def test_the_default_database_is_copied_without_the_users_and_stays_closed(server, admin, client, tmp_path):
