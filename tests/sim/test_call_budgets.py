@@ -41,11 +41,11 @@ BUDGETS = {
     "read by a unique column": (960, [BY_UNIQUE]),
     "join by keys": (1_180, [JOIN]),
     "first rows of an index": (1_810, [NEWEST]),
-    "update by key": (1_260, [UPDATE]),
+    "update by key": (1_270, [UPDATE]),
     "save()": (1_310, [SAVE]),
     "insert": (4_070, [INSERT]),
     "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_140, [BY_KEY, UPDATE, INSERT]),
+    "transaction of three": (6_160, [BY_KEY, UPDATE, INSERT]),
 }
 
 

@@ -103,7 +103,7 @@ class ResultSet:
     @property
     def is_complete(self) -> bool:
         """Returns whether the client has no reason to ask for further rows."""
-        return self.is_exhausted and self.has_run_to_end
+        return self.is_exhausted and (not self._may_act_after_last or self.has_run_to_end)
 
     def set_usage(self, usage: Usage) -> None:
         self.usage = usage
