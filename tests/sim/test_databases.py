@@ -173,7 +173,9 @@ def test_a_tenant_loads_no_tables_of_other_tenants(simulation: Simulation) -> No
         run(simulation, TABLE, StatementContext(search_path=(name,)))
     assert [run(simulation, sql, TENANT) for sql in ("ALTER TABLE t ADD w int", "SELECT md5(v) FROM t")] == [[], []]
     assert worker.process.database is not None
-    assert [each.name for each in worker.process.database.objects.by_id().values() if each.short_name == "t"] == ["tenant.t"]
+    assert [each.name for each in worker.process.database.objects.by_id().values() if each.short_name == "t"] == [
+        "tenant.t"
+    ]
 
 
 @pytest.mark.long
