@@ -189,6 +189,8 @@ class Connection(asyncio.Protocol):
     def close(self) -> None:
         """Sends the queued messages and stops receiving. The owner gets `on_closed` as usual."""
         self.flush()
+        if self.is_open and self.role and self.role != CredentialRole.NODE:
+            self._write(self._tls.close_notify())  # this proves to a client that it has missed no message
         self._close()
 
     # -- for the owner

@@ -1,8 +1,9 @@
 """Connects a client to one node with mutual TLS, and then sends and receives whole messages.
 
-If `open` fails, no request was sent. Later, `EndOfStream` means that the stream ended cleanly and everything that the
-node wrote has arrived. After any other ConnectionError, such as a reset, the last messages may be missing. Silence
-raises TimeoutError. The caller decides what these errors mean for its request.
+If `open` fails, no request was sent. Later, `EndOfStream` means that the node has ended the stream with TLS's
+close_notify, so everything that it wrote has arrived. After any other ConnectionError, the last messages may be
+missing. That includes the bare end of the TCP stream, which a proxy can cause too. Silence raises TimeoutError. The
+caller decides what these errors mean for its request.
 
 *Invariants*: only the handshake is sent until the node has shown a node's certificate. A ConnectionError closes the
 connection. After a TimeoutError from `receive` it stays usable, and the message may still arrive.
@@ -174,6 +175,8 @@ class Connection:
     def _on_eof(self) -> ConnectionError:
         if self._is_within_message():
             return self._fail("closed by the other end within a message")
+        if not self._tls.has_ended:
+            return self._fail("closed by the other end")
         self.close()
         return EndOfStream(f"the connection to {self._name} is lost: closed by the other end")
 

@@ -4,8 +4,8 @@ An *attempt* is one try to commit a request. The node sends its id in `AttemptSt
 
 A node never acts on a partial frame, so a failed send raises `NotSent`. After a complete send there are three cases:
 - `AttemptStarted` has arrived: that attempt may have any status.
-- The stream ended cleanly without `AttemptStarted`: no attempt began, because a node writes `AttemptStarted` first.
-- Otherwise nothing is known. A reset may discard the node's last bytes, and a silent node may still begin later.
+- The node has ended TLS without `AttemptStarted`: no attempt began, because a node writes `AttemptStarted` first.
+- Otherwise nothing is known. The network may lose the node's last bytes, and a silent node may still begin later.
 
 After PROBE_INTERVAL_S without a byte, the client probes the node with a status request on the same connection. A live
 node answers at once, which distinguishes a slow request from a stopped node. After each further PROBE_INTERVAL_S the

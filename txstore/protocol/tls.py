@@ -2,7 +2,6 @@
 
 *Invariant*: no thread is within a handshake when the process forks. OpenSSL holds global locks there, which the child
 would never get back.
-*Left out*: close_notify is not demanded, because a killed process cannot send it.
 """
 
 from __future__ import annotations
@@ -32,10 +31,11 @@ class TlsSession:
     and after an error, the caller must also send its `output`.
     """
 
-    __slots__ = ("_incoming", "_outgoing", "_ssl", "has_partial_record", "is_established")
+    __slots__ = ("_incoming", "_outgoing", "_ssl", "has_ended", "has_partial_record", "is_established")
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.is_established = False
+        self.has_ended = False  # the other end's close_notify has arrived, and so has all that it wrote
         self.has_partial_record = False  # OpenSSL holds the beginning of a record, and waits for the rest
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
@@ -58,6 +58,7 @@ class TlsSession:
                 piece = self._ssl.read(RECORD_BYTES if self.has_partial_record else min(incoming.pending, RECORD_BYTES))
                 if not piece:  # close_notify; whatever follows it is dropped
                     incoming.read()
+                    self.has_ended = True
                 pieces.append(piece)
                 self.has_partial_record = False
         except ssl.SSLWantReadError:

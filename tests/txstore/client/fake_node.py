@@ -97,6 +97,12 @@ class FakeConnection:
         """Closes like a killed process: bytes that were already written are still delivered."""
         self._socket.shutdown(socket.SHUT_RDWR)
 
+    def end(self) -> None:
+        """Closes like a node that stops in order."""
+        with self._lock:
+            self._socket.sendall(self._tls.close_notify())
+        self.close()
+
     def reset(self) -> None:
         """Closes like a process killed with unread input: the client may lose bytes that were already written."""
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -343,6 +349,11 @@ def failed(error: StoreError) -> Handler:
 
 
 def closes_before_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    peer.end()
+
+
+def is_cut_off_before_id(peer: FakeConnection, call: ExecuteRequest) -> None:
+    """A proxy ends the TCP stream, and the node may go on."""
     peer.close()
 
 

@@ -19,6 +19,7 @@ from tests.txstore.client.fake_node import (
     closes_within_id,
     failed,
     garbage_before_id,
+    is_cut_off_before_id,
     resets_before_id,
     responds,
     send_attempt_id,
@@ -137,7 +138,7 @@ def test_a_call_lost_before_it_began_is_retried_on_another_node(node: MakeNode, 
     assert n2.lookups == []
 
 
-@pytest.mark.parametrize("step", [resets_before_id, closes_within_id, garbage_before_id])
+@pytest.mark.parametrize("step", [is_cut_off_before_id, resets_before_id, closes_within_id, garbage_before_id])
 def test_a_loss_before_the_attempt_id_proves_nothing_unless_the_stream_ended_cleanly(
     node: MakeNode, client: MakeClient, step: Any
 ) -> None:

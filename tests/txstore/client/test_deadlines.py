@@ -159,7 +159,8 @@ def test_the_client_survives_every_recoverable_fault(step: str) -> None:
         with_key = Scenario([[FaultPlan()], [broken]], 10.0).submit(WRITE, KEY)
         assert isinstance(with_key, StoreError) == ((step, behavior) == ("call", "strays")), (behavior, with_key)
         is_ambiguous = step == "call" and (
-            behavior.startswith(("silent", "resets", "half name", "garbage", "strays")) and "named" not in behavior
+            behavior.startswith(("silent", "resets", "closes, begins", "half name", "garbage", "strays"))
+            and "named" not in behavior
         )
         assert isinstance(outcome, StoreError) == is_ambiguous, (behavior, outcome)
         if is_ambiguous:

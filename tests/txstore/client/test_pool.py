@@ -83,7 +83,7 @@ def test_a_call_that_waits_is_served_when_the_one_before_it_fails(
     def lost(peer: FakeConnection, call: Any) -> None:
         reached.set()
         resume.wait(30)
-        peer.close()
+        peer.end()
 
     n1 = node(1, lost, responds)
     cluster = client(n1, max_connections=1, timeout=30.0)

@@ -43,7 +43,8 @@ response_codec: Codec[ToClient] = Codec(ToClient)
 DIALS = ("healthy", "refused", "hangs")
 HANDSHAKES = ("healthy", "hangs", "closes", "half", "trickles", "garbage")
 CALLS = (
-    "healthy", "conflict", "later", "takes nothing", "silent", "silent, begins", "closes", "resets", "resets, begins",
+    "healthy", "conflict", "later", "takes nothing", "silent", "silent, begins", "closes", "closes, begins",
+    "resets", "resets, begins",
     "half name", "half name, begins", "garbage, begins", "named, silent", "named, closes", "named, resets",
     "named, half", "named, trickles", "named, strays", "strays", "takes long",
 )  # fmt: skip
@@ -145,6 +146,7 @@ class VirtualEnvironment(ClientEnvironment):
 
 # A node writes bytes, b"" to close, None to reset, or a function that computes the bytes when they arrive.
 Incoming = bytes | None | Callable[[], bytes]
+CLOSE_NOTIFY = b"the end of TLS"
 
 
 class VirtualSocket:
@@ -206,11 +208,15 @@ class PlainSession:
     test_hanging_nodes.py has the same faults with real TLS."""
 
     is_established = True
-    has_partial_record = False
-    encrypt = decrypt = output = bytes
+    has_ended = has_partial_record = False
+    encrypt = output = bytes
 
     def __init__(self, context: object) -> None:
         pass
+
+    def decrypt(self, data: bytes) -> bytes:
+        self.has_ended |= data.endswith(CLOSE_NOTIFY)
+        return data.removesuffix(CLOSE_NOTIFY)
 
     def peer_certificate(self) -> dict[str, Any]:
         subject = [[("organizationalUnitName", CredentialRole.NODE)]]
@@ -274,6 +280,8 @@ class VirtualNode:
         elif behavior.startswith("half name"):
             self._write_with_fault("half", id_frame)
         else:
+            if behavior == "closes":  # with "closes, begins", it is the network that ends the stream
+                self._socket.write(plan.delay, CLOSE_NOTIFY)
             self._write_with_fault(behavior.removesuffix(", begins"), b"")
 
     def _end(self, call: ExecuteRequest, txn: str) -> ExecuteResponse | ErrorResponse:
