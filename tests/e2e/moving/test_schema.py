@@ -33,8 +33,8 @@ from txstore.server.moving.source.address import Source
 
 cluster = store.operator_client()
 
-def checked(address, database):
-    report = check.check(cluster, Source(address), database, str)
+def checked(address, database, mapped=None):
+    report = check.check(cluster, Source(address), database, str, mapped)
     findings = {{"obstacles": report.obstacles, "differences": report.differences}}
     return {{"text": " ".join(report.lines()), **{{key: list(map(str, value)) for key, value in findings.items()}}}}
 
@@ -235,7 +235,8 @@ def test_a_source_with_a_linguistic_collation_has_only_differences(server: SqlSe
         address = make_conninfo(source_server, dbname="shop")
         execute(address, schema_sources.SHOP, "ALTER DATABASE shop RESET timezone", *schema_sources.SHOP_QUERIES)
 
-        report = evaluate(server, f"checked({address!r}, 'checked')")
+        # An earlier test may have left the role of another server.
+        report = evaluate(server, f"checked({address!r}, 'checked', dict(shop='shop'))")
 
     assert report["obstacles"] == []
     assert "collation de," in the_one(report["differences"], "ranges of texts")

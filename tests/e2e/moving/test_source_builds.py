@@ -95,4 +95,4 @@ def test_a_german_database_moves_in_and_back(tmp_path: Path, server: SqlServer, 
             assert answers[0] == [("ANKER",), ("ÄXTE",), ("ÖSE",), ("ZANGE",)]
             assert answers[1][1][::4] == ("Äxte", "Freitag")
             move.run("abandon", "--yes")
-        store_admin.execute("DROP ROLE shop")
+        store_admin.execute("DROP ROLE IF EXISTS shop, mover")
