@@ -38,6 +38,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
+from nodes.gateway.execution.table_statistics import StatisticsCache
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost
@@ -101,6 +102,7 @@ class Gateway(Services):
         self.large_writes = deque(maxlen=MAX_IN_FLIGHT_PER_USER)
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
+        self.table_statistics = StatisticsCache(self.statements)
         self.interactive = InteractiveTxns(self)
         self.known_statements = KnownStatements(self)
         self.feeds = FeedServer(self)

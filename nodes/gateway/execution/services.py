@@ -14,6 +14,7 @@ from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
+from nodes.gateway.execution.table_statistics import StatisticsCache
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.statistics.collector import StatementStatistics
@@ -39,6 +40,7 @@ class Services(ABC):
     execution_profiles: dict[bytes, ExecutionProfile]  # of the statements with code (code.py)
     large_writes: deque[bytes]  # the priorities of single attempts whose retries must run in pages
     table_cache: TableCache  # this node's copies of large tables
+    table_statistics: StatisticsCache  # what this node knows about the values in tables
     snapshots: SnapshotRegistry  # the snapshots that clients use in several requests
     statements: StatementProcessor  # planning, merging, and work in worker processes
     statistics: StatementStatistics
