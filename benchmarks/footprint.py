@@ -23,11 +23,11 @@ import psutil
 from benchmarks import processes
 from benchmarks.store import NODES, fill
 from monitoring.checks.states import HealthState
+from monitoring.server.launcher.up import is_free, not_ready_reason
 from tests.support.cluster import ROOT, free_ports
 from txstore.client import Cluster
+from txstore.config.data_dir import DataDir
 from txstore.http_client import direct_opener
-from txstore.server.config.data_dir import DataDir
-from txstore.server.launcher.up import is_free, not_ready_reason
 
 BALANCE = 1_000
 TIMEOUT_S = 300.0  # a first start installs PostgreSQL

@@ -22,8 +22,8 @@ from benchmarks import postgres
 from benchmarks.store import ClusterSubject, draw_transfer
 from tests.support.cluster import HOST, ROOT, free_ports
 from tests.support.processes import die_with_parent
+from txstore.config.data_dir import DataDir, Topology
 from txstore.protocol.requests import Request
-from txstore.server.config.data_dir import DataDir, Topology
 
 WEB_TIMEOUT_S = 60.0
 PG_SETTINGS = "benchmarks.rest_settings"

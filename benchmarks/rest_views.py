@@ -17,7 +17,7 @@ from rest_framework.response import Response
 from rest_framework.views import APIView
 
 from benchmarks.postgres import TwoPhase
-from txstore.server.api.endpoints.health import healthz
+from monitoring.server.api.endpoints.health import healthz
 
 _local = threading.local()
 

@@ -25,10 +25,10 @@ from txstore.client import Cluster
 from txstore.client.blocking import Transaction
 from txstore.client.connection import Connection
 from txstore.client.threads import BlockingEnvironment, run
+from txstore.config.data_dir import Topology
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ToClient
 from txstore.protocol.requests import Request, Statement
-from txstore.server.config.data_dir import Topology
 
 if TYPE_CHECKING:
     from benchmarks.loadgen import LoadRecorder

@@ -22,8 +22,8 @@ from nodes.metrics.definitions import SECTIONS, MetricSource
 from txstore import errors
 from txstore.__main__ import PACKAGES
 from txstore.client import Cluster, Transaction
+from txstore.config.environment import WebLimits
 from txstore.problems import PROBLEM_TYPES
-from txstore.server.config.environment import WebLimits
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 MARKED_BLOCK = re.compile(r"^(<!-- generated (\w+) -->\n\n)(?:.+\n)+", re.MULTILINE)
@@ -74,7 +74,7 @@ def _calls(client: type) -> Iterator[str]:
 
 
 def _endpoints() -> Iterator[str]:
-    from txstore.server.api.openapi import document  # It imports models, so it needs Django to be set up.
+    from monitoring.server.api.openapi import document  # It imports models, so it needs Django to be set up.
 
     for path, operations in document()["paths"].items():
         for method, operation in operations.items():

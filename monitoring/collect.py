@@ -3,7 +3,7 @@
 Checks that start together share one request: facts younger than FRESH_S are reused, and callers wait for a running
 request. A slow cluster therefore does not get one request per check.
 
-This app must not import txstore/server/, so Django's settings name the functions that it needs from there.
+This layer must not import monitoring/server/, so Django's settings name the functions that it needs from there.
 
 If the store or a server does not answer, that is a fact too: it is part of the result, and raises no error.
 """

@@ -72,7 +72,7 @@ def add_tasks_after(migration_name: str) -> None:
     """Adds the tasks of this app's migrations that come after the named one, unless they exist.
 
     They may be missing after the restore of an older version's backup. It writes through historical models, as a
-    migration does, so the caller must send the rows to the store (txstore/server/state/replica.py).
+    migration does, so the caller must send the rows to the store (monitoring/server/state/replica.py).
     """
     loader = MigrationLoader(None)
     apps = loader.project_state(loader.graph.leaf_nodes(BEAT)).apps

@@ -6,7 +6,7 @@ from monitoring import collect
 from txstore.errors import StoreError
 from txstore.protocol.visibility import EVERYTHING, NOTHING, Visibility
 
-# These are defined in txstore/server/models.py, which this app must not import.
+# These are defined in monitoring/server/models.py, which this layer must not import.
 READ = "txstore.read"
 WRITE = "txstore.write"
 TIMEOUT_S = 2.0

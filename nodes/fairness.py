@@ -2,7 +2,7 @@
 
 Using time puts a user in debt, and all debtors share one rate of repayment in equal parts. So many heavy users get no
 more time than a single one. Nodes account for their worker processes in this way, and the web server for its threads
-(txstore/server/web/admission.py).
+(monitoring/server/web/admission.py).
 """
 
 from __future__ import annotations

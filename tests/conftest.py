@@ -11,7 +11,7 @@ from django.contrib.auth.hashers import PBKDF2PasswordHasher
 
 from nodes import compiled
 from tests.support import programs
-from txstore.server.config.environment import BackupConfig
+from txstore.config.environment import BackupConfig
 
 pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "postgres", "skips", "tiers")]
 

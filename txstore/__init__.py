@@ -1,9 +1,9 @@
 """Exports the client, the decorators and the errors, as in `from txstore import Cluster`.
 
-Change feeds are in `txstore.feeds`, and the servers are in `txstore.server`.
+Change feeds are in `txstore.feeds`, and the servers are in `monitoring.server`.
 
 Each name is imported only at its first use, because two other programs import this package too. The nodes must not load
-Django, and the installer (server/launcher/install.py) runs before any other package is installed.
+Django, and the installer (monitoring/server/launcher/install.py) runs before any other package is installed.
 """
 
 from __future__ import annotations

@@ -14,9 +14,9 @@ import django
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line, get_commands, load_command_class
 
+from txstore.config import shared_settings
+from txstore.config.data_dir import DataDir, DataDirError
 from txstore.errors import StoreError
-from txstore.server.config import shared_settings
-from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
 PACKAGES = ("nodes", "txstore", "monitoring")

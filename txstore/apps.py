@@ -1,12 +1,10 @@
-"""Defines two Django apps: the client for other projects, and the server for txstore's own project.
+"""Defines the Django app that `"txstore"` in INSTALLED_APPS selects.
 
-`"txstore"` in INSTALLED_APPS selects the client. It adds no tables, admin pages or commands, and needs none of the
-server's packages.
+It adds no tables, admin pages or commands, and needs none of the server's packages.
 """
 
 from __future__ import annotations
 
-import gc
 from typing import Any
 
 from django.apps import AppConfig
@@ -19,25 +17,12 @@ from txstore.conf import get_cluster
 class ClientConfig(AppConfig):
     """The app that other projects install. It only checks their settings for txstore's client."""
 
-    default = True
     name = "txstore.client"
     label = "txstore_client"
     verbose_name = "txstore"
 
     def ready(self) -> None:
         checks.register(check_settings)
-
-
-class ServerConfig(AppConfig):
-    """The app that holds the server's models, admin pages and commands. Only `txstore/settings.py` installs it."""
-
-    default = False
-    name = "txstore.server"
-    label = "txstore"
-    verbose_name = "Txstore"
-
-    def ready(self) -> None:
-        gc.freeze()  # what is loaded by now stays, so later collections need not scan it
 
 
 def check_settings(**_: Any) -> list[checks.CheckMessage]:

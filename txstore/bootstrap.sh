@@ -68,7 +68,7 @@ install_requirements() {
     stamp=.venv/installed-$(echo "$1" | tr / -)
     # The stamp is written last: an installation that broke off is taken up again.
     if [ "$(wanted_state "$1")" != "$(cat "$stamp" 2>/dev/null)" ]; then
-        .venv/bin/python -m txstore.server.launcher.install "$1"
+        .venv/bin/python -m monitoring.server.launcher.install "$1"
         echo "Saving their bytecode, for faster starts"
         # pip would use one core. Like pip, this ignores the files that some packages have for other Pythons.
         .venv/bin/python -m compileall -qq -j 0 .venv/lib || true

@@ -1,7 +1,7 @@
-"""Django's settings. Machine-specific values come from the data directory (`txstore/server/config/data_dir.py`) and the
+"""Django's settings. Machine-specific values come from the data directory (`txstore/config/data_dir.py`) and the
 environment.
 
-Django's database holds this host's monitoring data, and a replica of the users and rules (`txstore/server/state/`).
+Django's database holds this host's monitoring data, and a replica of the users and rules (`monitoring/server/state/`).
 """
 
 from __future__ import annotations
@@ -9,15 +9,15 @@ from __future__ import annotations
 import gc
 import os
 
+from txstore.config import data_dir, environment, http
+from txstore.config.api_settings import CACHES as CACHES
+from txstore.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
+from txstore.config.api_settings import REST_KNOX as REST_KNOX
+from txstore.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
+from txstore.config.data_dir import PROJECT, DataDir
+from txstore.config.environment import web_limits, with_secret_files
+from txstore.config.theme import UNFOLD as UNFOLD
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.server.config import data_dir, environment, http
-from txstore.server.config.api_settings import CACHES as CACHES
-from txstore.server.config.api_settings import REST_FRAMEWORK as REST_FRAMEWORK
-from txstore.server.config.api_settings import REST_KNOX as REST_KNOX
-from txstore.server.config.api_settings import SPECTACULAR_SETTINGS as SPECTACULAR_SETTINGS
-from txstore.server.config.data_dir import PROJECT, DataDir
-from txstore.server.config.environment import web_limits, with_secret_files
-from txstore.server.config.theme import UNFOLD as UNFOLD
 
 gc.set_threshold(20_000)  # with the default of 700, collections take a fifth of the time that Django needs to start
 
@@ -52,31 +52,31 @@ INSTALLED_APPS = [
     "drf_spectacular_sidecar",
     "django_celery_beat",
     "monitoring",
-    "txstore.server.databases",
+    "monitoring.server.databases",
     "txstore.feeds",
-    "txstore.apps.ServerConfig",
+    "monitoring.server",
     "django.contrib.auth",  # it comes after the server, whose command changepassword thus replaces Django's
 ]
 
 MIDDLEWARE = [
-    "txstore.server.tracing.middleware.middleware",
+    "monitoring.server.tracing.middleware.middleware",
     "django.middleware.security.SecurityMiddleware",
-    "txstore.server.web.middleware.SecurityHeaders",
+    "monitoring.server.web.middleware.SecurityHeaders",
     "whitenoise.middleware.WhiteNoiseMiddleware",
-    "txstore.server.web.middleware.SharedState",
-    "txstore.server.web.middleware.Actors",
-    "txstore.server.web.middleware.Sessions",
+    "monitoring.server.web.middleware.SharedState",
+    "monitoring.server.web.middleware.Actors",
+    "monitoring.server.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
-    "txstore.server.web.middleware.Csrf",
-    "txstore.server.web.middleware.Authentication",
-    "txstore.server.web.middleware.Messages",
-    "txstore.server.web.sent_forms.OncePerForm",
-    "txstore.server.web.middleware.BadQueryHandler",
+    "monitoring.server.web.middleware.Csrf",
+    "monitoring.server.web.middleware.Authentication",
+    "monitoring.server.web.middleware.Messages",
+    "monitoring.server.web.sent_forms.OncePerForm",
+    "monitoring.server.web.middleware.BadQueryHandler",
     "django.middleware.clickjacking.XFrameOptionsMiddleware",
 ]
 
-ROOT_URLCONF = "txstore.server.urls"
-WSGI_APPLICATION = "txstore.server.wsgi.application"
+ROOT_URLCONF = "monitoring.server.urls"
+WSGI_APPLICATION = "monitoring.server.wsgi.application"
 
 TEMPLATES = [
     {
@@ -95,10 +95,10 @@ TEMPLATES = [
 
 DATABASES = {"default": environment.database(DATA_DIR)}
 if HOST_NODE:  # a log-in must be valid at the web servers of all hosts
-    SESSION_ENGINE = "txstore.server.state.sessions"
+    SESSION_ENGINE = "monitoring.server.state.sessions"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
-PASSWORD_HASHERS = ["txstore.server.accounts.hashing.Hasher"]
+PASSWORD_HASHERS = ["monitoring.server.accounts.hashing.Hasher"]
 AUTH_PASSWORD_VALIDATORS = [
     {"NAME": "django.contrib.auth.password_validation.MinimumLengthValidator"},
     {"NAME": "django.contrib.auth.password_validation.CommonPasswordValidator"},
@@ -112,7 +112,7 @@ USE_TZ = True
 # Static files are served out of the installed packages: nothing has to be collected before the first start.
 STATIC_URL = "static/"
 WHITENOISE_USE_FINDERS = True
-STATICFILES_DIRS = [PROJECT / "txstore" / "server" / "vendor"]  # overrides files of the same name in packages
+STATICFILES_DIRS = [PROJECT / "monitoring" / "server" / "vendor"]  # overrides files of the same name in packages
 
 SECURE_CSP = http.POLICY
 X_FRAME_OPTIONS = "SAMEORIGIN"  # as in that policy
@@ -126,14 +126,14 @@ BACKUPS = environment.backups(ENVIRONMENT)
 
 # The monitoring app reaches the cluster, the registered databases, the backups, the moves, the servers and the
 # receivers of alerts through these settings.
-STORE_CLIENT = "txstore.server.store.cluster"
-OWN_NODE_CLIENT = "txstore.server.store.own_node"
-DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
-BACKUP_CONDITION = "txstore.server.backups.status.backup_status"
-MOVE_CONDITIONS = "txstore.server.moving.health.poll_moves"
-CERTIFICATE_FACTS = "txstore.server.operations.credentials.certificate_facts"
-HUNG_PROGRAMS = "txstore.server.hosts.reports.hung_programs"
-SERVER_PROBES = "txstore.server.worker.probes.probe_servers"
+STORE_CLIENT = "monitoring.server.store.cluster"
+OWN_NODE_CLIENT = "monitoring.server.store.own_node"
+DATABASE_CONDITIONS = "monitoring.server.databases.health.conditions"
+BACKUP_CONDITION = "monitoring.server.backups.status.backup_status"
+MOVE_CONDITIONS = "monitoring.server.moving.health.poll_moves"
+CERTIFICATE_FACTS = "monitoring.server.operations.credentials.certificate_facts"
+HUNG_PROGRAMS = "monitoring.server.hosts.reports.hung_programs"
+SERVER_PROBES = "monitoring.server.worker.probes.probe_servers"
 SERVERS = [HOST.web_url, HOST.sql_url] if HOST else environment.servers(ENVIRONMENT)
 NOTIFY_URL = environment.notify_url(ENVIRONMENT)
 ALERTMANAGER_URL = environment.alertmanager_url(ENVIRONMENT)
@@ -149,12 +149,12 @@ CELERY_BROKER_TRANSPORT_OPTIONS = _broker["transport_options"]
 CELERY_BROKER_USE_SSL = _broker.get("use_ssl", False)
 CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None
-CELERY_BEAT_SCHEDULER = "txstore.server.worker.scheduler:ElectedScheduler"
+CELERY_BEAT_SCHEDULER = "monitoring.server.worker.scheduler:ElectedScheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 2
 CELERY_DB_REUSE_MAX = 1_000  # tasks; SQLite parses its whole schema for each new connection
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_RESULT_EXPIRES = None
-CELERY_WORKER_CONSUMER = "txstore.server.worker.consumer:Consumer"
+CELERY_WORKER_CONSUMER = "monitoring.server.worker.consumer:Consumer"
 CELERY_WORKER_REDIRECT_STDOUTS = False
 
 # Django logs a failed request only if it has a traceback. A wrong or throttled request is not a problem of the server.

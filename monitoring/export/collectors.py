@@ -41,7 +41,7 @@ STATEMENT_METRICS = {
 
 
 def cluster_samples() -> list[Sample]:
-    """Returns every sample except those about a web server's own requests, which txstore/server/web/metrics.py adds.
+    """Returns every sample except those about a web server's own requests, which monitoring/server/web/metrics.py adds.
 
     A node that does not answer has only `txstore_node_up`.
     """

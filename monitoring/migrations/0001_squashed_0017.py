@@ -61,7 +61,7 @@ STATES = [(state, state) for state in ("ok", "unknown", "warn", "fail")]
 class Migration(migrations.Migration):
     initial = True
 
-    # Databases record these names, and txstore/server/launcher/database.py refuses those that it cannot find here.
+    # Databases record these names, and monitoring/server/launcher/database.py refuses those that it cannot find here.
     replaces = [
         ("monitoring", "0001_initial"),
         ("monitoring", "0002_checks"),

@@ -1,7 +1,7 @@
 """Formats the nodes' reports for the in-doubt page, with pure functions.
 
 A transaction is *in doubt* at a shard that has prepared it for a two-phase commit and has not learned the outcome, so
-it keeps its locks there. The view is in txstore/server/pages/in_doubt.py.
+it keeps its locks there. The view is in monitoring/server/pages/in_doubt.py.
 """
 
 from collections.abc import Sequence

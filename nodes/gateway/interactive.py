@@ -83,7 +83,7 @@ from txstore.protocol.requests import (
 MAX_SAVEPOINTS = 100
 CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
-MAX_OPEN = 4_000  # one for each connection that an SQL server takes (txstore/server/pgwire/server.py)
+MAX_OPEN = 4_000  # one for each connection that an SQL server takes (monitoring/server/pgwire/server.py)
 MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
 BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp

@@ -21,10 +21,10 @@ from random import Random
 
 import psutil
 
+from monitoring.server.operations import members
 from tests.support.cluster import LocalCluster, keep_on_failure
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
-from txstore.server.operations import members
 
 SCHEMA = "CREATE TABLE orders (id bigint PRIMARY KEY, customer int NOT NULL, total numeric(12, 2), note text)"
 FEW_ROWS = 1_000

@@ -12,9 +12,8 @@ from django_celery_beat.models import PeriodicTask
 from monitoring import collect
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.rules import BackupAge
-from tests.support.waiting import TIMEOUT_S
-from txstore.server.backups import configured, status
-from txstore.server.backups.archive import (
+from monitoring.server.backups import configured, status
+from monitoring.server.backups.archive import (
     FULL,
     HEAD,
     LOG,
@@ -27,8 +26,9 @@ from txstore.server.backups.archive import (
     Timeline,
     time_text,
 )
-from txstore.server.config.data_dir import DataDir
-from txstore.server.config.environment import BackupConfig
+from tests.support.waiting import TIMEOUT_S
+from txstore.config.data_dir import DataDir
+from txstore.config.environment import BackupConfig
 
 HOUR_S = 3_600
 

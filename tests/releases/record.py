@@ -26,7 +26,7 @@ from tests.support.transfers import TransferLoad
 from tests.support.up import Up, ports
 from tests.support.waiting import eventually
 from txstore.client import Cluster
-from txstore.server.config.data_dir import DataDir, Topology
+from txstore.config.data_dir import DataDir, Topology
 from txstore.version import VERSION
 
 # The keys must outlast the years between the recording and a test.

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.server.backups import archive, archiver
+from monitoring.server.backups.archive import COUNTS, Archive, Span, Timeline, until_of
 from tests.releases import RELEASES, unpack
 from tests.support.backups import JOBS
-from txstore.server.backups import archive, archiver
-from txstore.server.backups.archive import COUNTS, Archive, Span, Timeline, until_of
 
 
 @pytest.fixture(params=RELEASES)

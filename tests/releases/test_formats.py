@@ -15,7 +15,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from tests.releases import RELEASES, changelog_headings, formats, recorded_formats
 from tests.support.lint import ROOT
-from txstore.server.config.data_dir import DataDir, DataDirError
+from txstore.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
 A = ("a", int)

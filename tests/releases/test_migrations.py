@@ -13,8 +13,8 @@ from django_celery_beat.models import PeriodicTask
 from tests.releases import RELEASES, unpack
 from tests.support.lint import ROOT
 from tests.support.waiting import TIMEOUT_S
+from txstore.config.data_dir import DataDir
 from txstore.protocol.namespaces import BUILT_IN, UNKNOWN_NAMESPACE
-from txstore.server.config.data_dir import DataDir
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from unittest.mock import ANY, patch
 import pytest
 from msgspec.structs import replace
 
+from monitoring.server.moving.access import Access, access_change
 from nodes.core.txn.messages import Finish, Outcome
 from nodes.core.txn.participant.state import ShardState
 from nodes.gateway.execution.ddl import online
@@ -30,7 +31,6 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
 from txstore.protocol import ids
 from txstore.protocol.requests import StatementContext
-from txstore.server.moving.access import Access, access_change
 
 TENANT = StatementContext(search_path=("tenant", "public"))
 SHOP = StatementContext(database="shop")

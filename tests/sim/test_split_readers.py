@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec import Raw
 
+from monitoring.server.backups import dump, transactions
 from nodes.core.txn.participant.watches import Watches
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.messages import NodeCommitsRequest
@@ -26,7 +27,6 @@ from txstore.protocol.feed import Changes
 from txstore.protocol.messages import ChangesRequest, VersionsRequest
 from txstore.protocol.requests import END_OF_SHARD, PageRequest, Request, Statement
 from txstore.protocol.versions import VersionScan, VersionsPage
-from txstore.server.backups import dump, transactions
 
 TIMEOUT_MS = 30_000
 

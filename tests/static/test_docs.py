@@ -77,7 +77,7 @@ def test_each_workload_and_each_anomaly_of_the_self_check_has_its_row() -> None:
 
 
 def test_each_variable_of_the_web_server_has_its_row() -> None:
-    code = (DOCS.parent / "txstore" / "server" / "config" / "environment.py").read_text()
+    code = (DOCS.parent / "txstore" / "config" / "environment.py").read_text()
     variables = set(re.findall(r'environment\.get\("(\w+)"\)', code))
     pages = ("reference/configuration.md", "reference/limits.md", "how-to/install.md")
     text = "".join((DOCS / page).read_text() for page in pages)
@@ -142,7 +142,7 @@ def test_each_section_that_the_code_names_exists() -> None:
 def test_the_documented_limits_match_the_code() -> None:
     from django.conf import settings
 
-    from txstore.server.api.endpoints import tokens
+    from monitoring.server.api.endpoints import tokens
 
     bounds = {
         ("reference/limits.md", r"body of a request \| ([\d,]+) MiB"): settings.MAX_BODY_BYTES >> 20,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive, Timeline
+from monitoring.server.backups.archiver import LogWriter
+from monitoring.server.backups.jobs import ParallelJobs
+from monitoring.server.backups.restore import Restored, restore
+from monitoring.server.backups.targets import Target, TargetFinder
 from txstore.client import Cluster
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive, Timeline
-from txstore.server.backups.archiver import LogWriter
-from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.restore import Restored, restore
-from txstore.server.backups.targets import Target, TargetFinder
 
 JOBS = ParallelJobs(concurrency=1)
 END = Target()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kombu import Connection
 
-from txstore.server.worker import folder_broker
+from monitoring.server.worker import folder_broker
 
 
 def connection(folder: Path, **options: float) -> Connection:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import cache
 
+from txstore.config.authority import Authority, Subject, to_text
 from txstore.protocol.credentials import FILES, Bundle, CredentialRole
-from txstore.server.config.authority import Authority, Subject, to_text
 
 AUTHORITY = Authority.generate()
 OTHER_AUTHORITY = Authority.generate()

@@ -24,6 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from monitoring.server.moving.access import mover_statement
 from nodes.constants import Constants
 from nodes.gateway.failures.errors import GatewayCause
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
@@ -32,15 +33,14 @@ from tests.support.processes import die_with_parent, is_alive, is_stopped
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.client.blocking import Transaction
+from txstore.config.authority import Subject
+from txstore.config.data_dir import DataDir, Topology
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.namespaces import BUILT_IN
 from txstore.protocol.requests import DEFAULT_DATABASE, Request
 from txstore.protocol.roles import SET_ROLES, system_statement
-from txstore.server.config.authority import Subject
-from txstore.server.config.data_dir import DataDir, Topology
-from txstore.server.moving.access import mover_statement
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"

@@ -20,7 +20,7 @@ from tests.support.rest import ApiClient
 from tests.support.up import processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import WebhookReceiver
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 PATH = "/api/v1/health"
 

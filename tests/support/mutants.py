@@ -43,8 +43,8 @@ MUTANTS = msgspec.convert(tomllib.loads(Path(__file__).with_suffix(".toml").read
 def copy_with(name: str, directory: Path) -> Path:
     """Writes the mutated packages into `directory`, and returns `directory`."""
     shutil.copytree(ROOT / "nodes", directory / "nodes")  # the cached bytecode of unchanged files stays valid
-    shutil.copytree(ROOT / "txstore", directory / "txstore", ignore=shutil.ignore_patterns("server"))
-    (directory / "txstore/server").symlink_to(ROOT / "txstore/server")
+    shutil.copytree(ROOT / "txstore", directory / "txstore")
+    (directory / "monitoring").symlink_to(ROOT / "monitoring")
     for path, code in mutated_files(name).items():
         (directory / path).write_text(code)
     return directory

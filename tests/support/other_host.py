@@ -15,7 +15,7 @@ from tests.support.cluster import ROOT, LocalCluster
 from tests.support.processes import die_with_parent
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 _LOOP = """
 import io, json, sys, traceback
@@ -30,13 +30,13 @@ from django.utils import timezone
 from monitoring import peers, shared_log
 from monitoring.alerts import dispatch, lifecycle, mail, webhooks
 from monitoring.selfcheck import results
-from txstore.server import store
-from txstore.server.accounts import scram
-from txstore.server.accounts.encryption import decrypt
-from txstore.server.operations import audit
-from txstore.server.state import follower
-from txstore.server.state.sessions import SessionStore
-from txstore.server.state.tables import shared_tables
+from monitoring.server import store
+from monitoring.server.accounts import scram
+from monitoring.server.accounts.encryption import decrypt
+from monitoring.server.operations import audit
+from monitoring.server.state import follower
+from monitoring.server.state.sessions import SessionStore
+from monitoring.server.state.tables import shared_tables
 globals().update({model.__name__: model for model in apps.get_models()})
 for line in sys.stdin:
     try:

@@ -3,7 +3,7 @@
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 
 from tests.support import timeouts
-from txstore.server.config import api_settings
+from txstore.config import api_settings
 from txstore.settings import *  # noqa: F403
 
 PBKDF2PasswordHasher.iterations = 1_000

@@ -24,7 +24,7 @@ FIXED_SEED = 0
 FOLDERS_OF_WORKERS = (
     (
         "tests/e2e/sql/",
-        "tests/txstore/server/api/",
+        "tests/monitoring/server/api/",
         "tests/e2e/databases/",
         "tests/e2e/deployment/",
         "tests/e2e/hosts/",

@@ -18,10 +18,10 @@ _CLIENT_CONSTANTS = (
     ("txstore.client.transaction", "ROLLBACK_TIMEOUT_S"),
 )
 _SERVER_CONSTANTS = (
-    ("txstore.server.config.api_settings", "REDIS_TIMEOUT_S"),
-    ("txstore.server.pgwire.links", "GIVE_UP_BEATS"),
-    ("txstore.server.state.remote", "QUICK_TIMEOUT_S"),
-    ("txstore.server.state.remote", "TIMEOUT_S"),
+    ("txstore.config.api_settings", "REDIS_TIMEOUT_S"),
+    ("monitoring.server.pgwire.links", "GIVE_UP_BEATS"),
+    ("monitoring.server.state.remote", "QUICK_TIMEOUT_S"),
+    ("monitoring.server.state.remote", "TIMEOUT_S"),
 )
 _defaults: dict[tuple[str, str], Any] = {}  # the product's values, by module and name
 

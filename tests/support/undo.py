@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from monitoring.server.backups.archive import Archive
+from monitoring.server.undo.history import ChangeReader
+from monitoring.server.undo.report import Report
+from monitoring.server.undo.reversal import Undone, open_undo
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.server.backups.archive import Archive
-from txstore.server.undo.history import ChangeReader
-from txstore.server.undo.report import Report
-from txstore.server.undo.reversal import Undone, open_undo
 
 
 def commit(client: Cluster, *statements: str, timeout: float = TIMEOUT_S) -> str:

@@ -9,11 +9,11 @@ import sys
 
 import psutil
 
+from monitoring.server.launcher.up import is_free
 from tests.support import logs
 from tests.support.cluster import ROOT, free_ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.data_dir import DataDir
-from txstore.server.launcher.up import is_free
+from txstore.config.data_dir import DataDir
 
 
 class Up:

@@ -20,7 +20,7 @@ from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports
 from tests.support.processes import die_with_parent
 from tests.support.rest import http_client
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.data_dir import DataDir, Topology
+from txstore.config.data_dir import DataDir, Topology
 
 
 @functools.cache

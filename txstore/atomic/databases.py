@@ -9,7 +9,7 @@ from django.db import Error, connections
 IDENTITY = """concat_ws('/', (pg_control_system()).system_identifier,
     (SELECT oid FROM pg_database WHERE datname = current_database()),
     (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint)"""
-REGISTERED = "registered."  # the alias prefix of databases that an admin has registered (txstore/server/databases)
+REGISTERED = "registered."  # the alias prefix of databases that an admin has registered (monitoring/server/databases)
 
 
 def name_of(alias: str) -> str:

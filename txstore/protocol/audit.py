@@ -39,7 +39,7 @@ class AccessChange(NamedTuple):
 
 
 def insert_statement(changes: Sequence[AccessChange], origin: Origin, at: datetime, rng: Random) -> Statement:
-    """Returns the statement that logs the changes. Each becomes an `Operation` (txstore/server/models.py).
+    """Returns the statement that logs the changes. Each becomes an `Operation` (monitoring/server/models.py).
 
     A long message takes several of them, so that nobody can hide a grant behind many others.
     """

@@ -30,7 +30,7 @@ class DatabaseAction(StrEnum):
     COMMENT = "comment"
 
 
-# Only the mover may give CREATE or ALTER DATABASE these options (txstore/server/moving/access.py).
+# Only the mover may give CREATE or ALTER DATABASE these options (monitoring/server/moving/access.py).
 ACCESS_OPTION = "txstore_access"
 MOVE_OPTION = "txstore_move"
 SOURCE_OPTION = "txstore_source"

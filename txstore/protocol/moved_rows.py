@@ -1,4 +1,4 @@
-"""Defines the statements with which `txstore move` writes what its source has (txstore/server/moving/writing.py).
+"""Defines the statements with which `txstore move` writes what its source has (monitoring/server/moving/writing.py).
 
 All need `Statement.is_restore`, and so the cluster secret. The source has accepted these rows, so they fire no trigger,
 and no CHECK, domain or foreign key validates them again. Values are PostgreSQL's texts, as in moving/changes.py.

@@ -32,8 +32,9 @@ class Account(msgspec.Struct, array_like=True, frozen=True):
     """Describes one of Django's users, as far as a session needs that.
 
     `settings` come from ALTER ROLE … SET. `granted` lists the actions that only its privileges in the store allow, and
-    not its permissions in Django (txstore/server/roles/admission.py). Unless the user `may_hold_locks`, the gateway's
-    idle timeout ends a SERIALIZABLE transaction of that user, so that its locks cannot stop the writers for long.
+    not its permissions in Django (monitoring/server/roles/admission.py). Unless the user `may_hold_locks`, the
+    gateway's idle timeout ends a SERIALIZABLE transaction of that user, so that its locks cannot stop the writers for
+    long.
 
     If it `is_unconfirmed`, the store could not be asked for the privileges, so the user may have more rights than this.
     """
@@ -193,8 +194,8 @@ class AdvisoryLock(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SessionState(msgspec.Struct, array_like=True, frozen=True):
-    """A report of a session's activity, for the admin. `Connection` in txstore/server/pgwire/admin_client.py explains
-    the fields.
+    """A report of a session's activity, for the admin. `Connection` in monitoring/server/pgwire/admin_client.py
+    explains the fields.
     """
 
     state: str

@@ -1,6 +1,6 @@
 """Decides which users, memberships and credentials a restore of the whole store or a recovery brings back.
 
-It works on the rows of STATE_TABLE (txstore/server/state/remote.py), as they were saved and as they were last seen.
+It works on the rows of STATE_TABLE (monitoring/server/state/remote.py), as they were saved and as they were last seen.
 
 *Invariant*: whoever has a right or a token afterwards had it at both times. Passwords are the newest ones,
 also those of registered databases.

@@ -22,7 +22,7 @@ class RowSet(StrEnum):
     ACTIVITY = "activity"  # pg_stat_activity
     LOCKS = "locks"  # pg_locks
     BLOCKERS = "blockers"  # pg_blocking_pids
-    # These two are JSON objects (txstore/server/pgwire/table_views.py), and 64-tables.sql reads them.
+    # These two are JSON objects (monitoring/server/pgwire/table_views.py), and 64-tables.sql reads them.
     SIZES = "sizes"  # the size functions, and the estimates in pg_class
     TABLES = "tables"  # pg_stat_all_tables and pg_stat_all_indexes
     STATEMENTS = "statements"  # pg_stat_statements; 65-monitoring.sql reads this and the next two

@@ -1,8 +1,8 @@
 """Defines the *totals*: the cumulative counters behind pg_stat_statements and pg_stat_database.
 
 Each gateway counts since its start (nodes/gateway/statistics/totals.py), and each SQL server adds up what the gateways
-report (txstore/server/pgwire/cumulative_views.py). A record has been counting since `since_us`, in microseconds since
-1970. No two records of one node have the same, so a reader notices when one has begun again.
+report (monitoring/server/pgwire/cumulative_views.py). A record has been counting since `since_us`, in microseconds
+since 1970. No two records of one node have the same, so a reader notices when one has begun again.
 See docs/architecture/sql.md#statistics-views.
 """
 

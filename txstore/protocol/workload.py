@@ -24,7 +24,9 @@ SYSTEM_PREFIX = "txstore_system_"
 """Only the cluster's own programs may read or change tables with this prefix, and listings leave them out."""
 CANARY_TABLE = "txstore_canary"  # the monitoring tries out real transactions on it (monitoring/checks/canary.py)
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
-PROBE_USER = "txstore-health-check"  # the probes of the servers log in as this user (txstore/server/worker/probes.py)
+PROBE_USER = (
+    "txstore-health-check"  # the probes of the servers log in as this user (monitoring/server/worker/probes.py)
+)
 OTHER_STATEMENTS = "(other statements)"  # the statistics count under this text what a period has no room for
 SEVERAL_APPLICATIONS = "(several applications)"  # stands for the senders of a text that there is no room to tell apart
 BINS_PER_DOUBLING = 4  # of a latency histogram; the middle of a bin is then at most 9 % off

@@ -1,1 +1,1 @@
-"""Holds the programs in front of the nodes: the web server, the SQL server, the Celery worker and the launcher."""
+"""Holds the names under which operators start the servers. The programs themselves are in monitoring/server/."""

@@ -1,7 +1,8 @@
 """Runs the SQL sessions that SQL servers relay to this gateway (docs/architecture/sql.md#sessions).
 
-A *session* is the state of one client's connection in PostgreSQL's protocol. The *SQL server* (txstore/server/pgwire/)
-logs the client in, and then only passes its bytes on. The *gateway* is the part of a node that runs clients' requests.
+A *session* is the state of one client's connection in PostgreSQL's protocol. The *SQL server*
+(monitoring/server/pgwire/) logs the client in, and then only passes its bytes on. The *gateway* is the part of a node
+that runs clients' requests.
 
 Each layer imports only those below it.
 

@@ -1,5 +1,5 @@
 -- Gives the size functions, the statistics of tables and the estimates in pg_class the figures of the shards
--- (docs/architecture/sql.md#statistics-views). txstore/server/pgwire/table_views.py describes the sets `sizes` and
+-- (docs/architecture/sql.md#statistics-views). monitoring/server/pgwire/table_views.py describes the sets `sizes` and
 -- `tables`.
 
 -- Returns a set, or NULL in a statement that may not have one. So code that lists tables still runs.

@@ -7,19 +7,19 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Browser, expect
 
+from monitoring.server.pages.docs import PAGE_SUFFIX, files
 from tests.support.browser import Window
 from tests.support.cluster import LocalCluster
 from tests.support.load import open_bank, transfer
 from tests.support.urls import SAMPLES, all_paths
 from tests.support.web import WebServer
-from txstore.server.pages.docs import PAGE_SUFFIX, files
 
 # Creates one row for each list that only Celery or an operator fills.
 ROWS = """
 from django.utils import timezone
 from django_celery_beat.models import ClockedSchedule, CrontabSchedule
 from monitoring.models import CheckResult, HealthEvent, SelfCheck, CheckState
-from txstore.server.models import Operation
+from monitoring.server.models import Operation
 now = timezone.now()
 CheckResult.objects.create(check_name="canary", at=now, took_ms=1, state="ok", message="fine", run="1")
 CheckState.objects.create(check_name="canary", subject="cluster", state="ok", since=now, message="fine", recent="ok")

@@ -12,6 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.server.backups import dump, targets
+from monitoring.server.backups.archive import HEAD, LOG, Archive, BackupError, Head, Timeline
+from monitoring.server.backups.archiver import Archiver
+from monitoring.server.backups.targets import Target
 from tests.support import s3
 from tests.support.admin import AdminClient
 from tests.support.backups import restore_from, start_log
@@ -21,11 +25,7 @@ from tests.support.processes import die_with_parent
 from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
-from txstore.server.backups import dump, targets
-from txstore.server.backups.archive import HEAD, LOG, Archive, BackupError, Head, Timeline
-from txstore.server.backups.archiver import Archiver
-from txstore.server.backups.targets import Target
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 KEY = "0123456789abcdef" * 2
 

@@ -17,6 +17,15 @@ import msgspec
 import pytest
 from django.core.management import CommandError, call_command
 
+from monitoring.server import store
+from monitoring.server.backups import archiver, dump, hidden, schema, targets, transactions
+from monitoring.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Timeline
+from monitoring.server.backups.archiver import LogWriter
+from monitoring.server.backups.databases import by_database
+from monitoring.server.backups.hidden import write_rows
+from monitoring.server.backups.jobs import ParallelJobs
+from monitoring.server.backups.targets import Target
+from monitoring.server.models import Operation
 from tests.support.backups import JOBS, back_up, restore_from, start_log
 from tests.support.cluster import LocalCluster, drop_everything, running_cluster
 from tests.support.tiers import long
@@ -26,15 +35,6 @@ from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSuppor
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.versions import SavedRows, VersionScan
-from txstore.server import store
-from txstore.server.backups import archiver, dump, hidden, schema, targets, transactions
-from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Timeline
-from txstore.server.backups.archiver import LogWriter
-from txstore.server.backups.databases import by_database
-from txstore.server.backups.hidden import write_rows
-from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.targets import Target
-from txstore.server.models import Operation
 
 KEY = "0123456789abcdef" * 2
 ACCOUNTS = 6_000  # more rows than one batch has

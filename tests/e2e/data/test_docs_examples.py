@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
+from monitoring.server import store
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster, aio
-from txstore.server import store
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 
 @pytest.fixture

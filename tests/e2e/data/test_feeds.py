@@ -30,13 +30,13 @@ from tests.support.rest import ApiClient, http_client
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, aio
+from txstore.config.data_dir import DataDir
 from txstore.errors import BadRequest, Forbidden, NotFound, SnapshotTooOld, StoreError
 from txstore.feeds import changed, subscription
 from txstore.protocol import library_sql
 from txstore.protocol.applications import DEFAULT_RIGHTS
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
-from txstore.server.config.data_dir import DataDir
 
 ITEMS = "(id INT PRIMARY KEY, n BIGINT)"
 

@@ -36,10 +36,10 @@ from txstore.client import Cluster, aio
 from txstore.client.bulk.layout import FORMATS, MEDIA_TYPES
 from txstore.client.bulk.options import LoadOptions
 from txstore.client.loading import BulkMixin
+from txstore.config.data_dir import DataDir
 from txstore.errors import BadRequest, KeyReused, NotFound, StoreError, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import Reply, Request, Statement, StatementContext
-from txstore.server.config.data_dir import DataDir
 
 VALUES = {
     "SMALLINT": ["-32768"],
@@ -574,7 +574,7 @@ def test_a_stopped_command_continues_only_with_its_options_and_while_its_key_is_
     client: Cluster, tmp_path: Path, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.DATA_DIR = DataDir(tmp_path)
-    monkeypatch.setattr("txstore.server.store.cluster", lambda: client)
+    monkeypatch.setattr("monitoring.server.store.cluster", lambda: client)
     name = table(client, "(n INT)")
     (file := tmp_path / "numbers.csv").write_text("n\n0\n1\n2\n3\n4\n")
     commit = BulkMixin._commit
@@ -602,7 +602,7 @@ def test_a_stopped_command_continues_only_with_its_options_and_while_its_key_is_
         load(stop_after=1)
     assert checkpoint.read_bytes() == first, "the batch in doubt is as old as before"
     with monkeypatch.context() as later:
-        later.setattr("txstore.server.management.commands.load.MAX_PAUSE", timedelta(0))
+        later.setattr("monitoring.server.management.commands.load.MAX_PAUSE", timedelta(0))
         with pytest.raises(CommandError, match="may have forgotten"):
             load(f"--key={json.loads(first)['key']}")
     load()

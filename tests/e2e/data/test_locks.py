@@ -17,6 +17,7 @@ import psycopg
 import pytest
 from django.test import RequestFactory
 
+from monitoring.server import store
 from tests.e2e.faults import leases
 from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports
 from tests.support.docs import DOCS, examples, run_python_examples
@@ -24,10 +25,9 @@ from tests.support.rest import ApiClient, ApiResponse
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, aio
+from txstore.config.data_dir import DataDir
 from txstore.errors import BadRequest, Forbidden, LockLost, LockNotAvailable, NotSupported
 from txstore.locks import locked
-from txstore.server import store
-from txstore.server.config.data_dir import DataDir
 from txstore.transactions import current_transaction, transactional
 
 ADD = "UPDATE counters SET n = n + 1"
@@ -283,7 +283,7 @@ def test_only_instances_whose_checks_pass_are_listed(server: SqlServer) -> None:
         }
         for name, body in instances.items():
             assert call_api(server, "PUT", f"services/shop/{name}", **body).body["is_healthy"] == ("check" not in body)
-        server.shell("from txstore.server.services.tasks import check_services; check_services()")
+        server.shell("from monitoring.server.services.tasks import check_services; check_services()")
     eventually(lambda: healthy() == ["alive", "answers", "listens"])
     assert call_api(server, "GET", "services").body["results"] == ["shop", "txstore"]
     assert call_api(server, "PUT", "services/txstore/n9", address="here:1").status == 403

@@ -10,16 +10,16 @@ import boto3
 import pytest
 from django.core.management import CommandError, call_command
 
+from monitoring.server import store
+from monitoring.server.backups import archiver, configured, dump, envelope, status
+from monitoring.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Segment, Span
+from monitoring.server.backups.storage import open_storage
+from monitoring.server.backups.targets import Target
 from tests.support import s3
 from tests.support.backups import JOBS, restore_from, start_log
 from tests.support.cluster import drop_everything
-from txstore.server import store
-from txstore.server.backups import archiver, configured, dump, envelope, status
-from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Segment, Span
-from txstore.server.backups.storage import open_storage
-from txstore.server.backups.targets import Target
-from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
-from txstore.server.config.environment import BackupConfig
+from txstore.config.data_dir import DataDir, DataDirError, Host, Topology
+from txstore.config.environment import BackupConfig
 
 KEY = "0123456789abcdef" * 2
 

@@ -19,6 +19,10 @@ from unittest.mock import ANY
 import httpx
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive
+from monitoring.server.undo import worksheet
+from monitoring.server.undo.reversal import open_undo
 from tests.support.admin import AdminClient
 from tests.support.backups import start_log
 from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
@@ -34,10 +38,6 @@ from txstore.protocol.requests import Request, Statement
 from txstore.protocol.undo import JUDGE_UNDO, UNDO_ROWS
 from txstore.protocol.versions import RowVersion
 from txstore.protocol.visibility import Visibility
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive
-from txstore.server.undo import worksheet
-from txstore.server.undo.reversal import open_undo
 
 LEDGER = [
     """CREATE TABLE accounts (id int PRIMARY KEY, name text UNIQUE, balance int NOT NULL CHECK (balance >= 0),

@@ -137,7 +137,7 @@ def test_a_request_with_a_key_happens_once_and_a_repeat_gets_the_first_outcome(
 STORE_KEY = """
 from django.contrib.auth.models import User
 from txstore.protocol.requests import Request, Statement
-from txstore.server.databases import transaction
+from monitoring.server.databases import transaction
 transaction.digest_of = lambda _: {digest!r}
 request = Request([Statement("SELECT 'first'")], key={key!r}, timeout_ms=60_000)
 transaction.transact(User.objects.get(username="alice"), request, ["billing"])

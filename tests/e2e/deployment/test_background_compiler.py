@@ -13,13 +13,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from monitoring.server.launcher import compiler
 from nodes import compiled
 from tests.support.waiting import eventually
-from txstore.server.launcher import compiler
 
 SUPERVISOR = """
 import os, sys, pathlib
-from txstore.server.launcher import compiler, supervisor
+from monitoring.server.launcher import compiler, supervisor
 folder = pathlib.Path(sys.argv[1])
 compiler.compiled.BUILD_DIR, compiler.obstacle, compiler.COMPILE = folder, lambda: None, ["sh", "-c", sys.argv[2]]
 supervisor.Supervisor(compiler.programs(folder / "log", {}, print), dict(os.environ), print).run()

@@ -19,8 +19,8 @@ from tests.support.tiers import long
 from tests.support.up import Up, node_pid, ports
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
+from txstore.config.data_dir import DataDir
 from txstore.errors import BadRequest
-from txstore.server.config.data_dir import DataDir
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.db import connection
 from txstore import distributed_atomic, get_cluster, map_reduce
 from txstore.feeds.subscription import Subscription
-from txstore.server.config.authority import Authority, Subject
+from txstore.config.authority import Authority, Subject
 from txstore.testing import temporary_cluster
 
 def by_parity(id):

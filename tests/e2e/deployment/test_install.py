@@ -19,7 +19,7 @@ from tests.support.postgres import PostgresServer
 from tests.support.rest import http_client
 from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(2_400)]  # the first test waits for the compiler
 
@@ -58,7 +58,7 @@ try:
     move(1, 2, 7)
 except ConstraintViolation:
     print(get_cluster().query("SELECT id, coins FROM purses ORDER BY id")[:])
-server = ("txstore.settings", "txstore.server.models", "txstore.server.config.data_dir")
+server = ("txstore.settings", "monitoring.server.models", "txstore.config.data_dir")
 print([name for name in server if name in sys.modules])
 """
 

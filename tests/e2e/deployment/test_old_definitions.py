@@ -9,6 +9,9 @@ from typing import Any
 
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive
+from monitoring.server.backups.targets import Target
 from tests.support.backups import restore_from
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
@@ -16,9 +19,6 @@ from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation
 from txstore.protocol.requests import SchemaObject
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive
-from txstore.server.backups.targets import Target
 
 FOLDER = Path(__file__).with_name("old_definitions")  # its data.sql says what the archives have
 SINGLE_NODE: dict[str, Any] = {"nodes": 1, "shards": 2, "replicas": 1, "restart_s": None}

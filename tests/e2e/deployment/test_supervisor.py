@@ -27,7 +27,7 @@ SUPERVISOR = """
 import json, os, sys
 from pathlib import Path
 from nodes import hangs
-from txstore.server.launcher import supervisor
+from monitoring.server.launcher import supervisor
 
 hangs.STOPPED_S = float(sys.argv[3])
 supervisor.POLL_INTERVAL_S = min(supervisor.POLL_INTERVAL_S, hangs.STOPPED_S)

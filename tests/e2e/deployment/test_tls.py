@@ -13,15 +13,15 @@ import httpx
 import psycopg
 import pytest
 
+from monitoring.server.launcher import up
+from monitoring.server.worker import probes
 from tests.support.cluster import HOST, running_cluster
 from tests.support.rest import LONGEST_TIMEOUT_MS
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
-from txstore.server.config import tls
-from txstore.server.config.data_dir import DataDir
-from txstore.server.launcher import up
-from txstore.server.worker import probes
+from txstore.config import tls
+from txstore.config.data_dir import DataDir
 
 
 class HttpsServer(WebServer):

@@ -14,15 +14,15 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.server.launcher.supervisor import START_ATTEMPTS
+from monitoring.server.launcher.up import is_free
 from tests.support.cluster import ROOT
 from tests.support.processes import is_alive
 from tests.support.rest import ApiClient
 from tests.support.tiers import long
 from tests.support.up import Up, node_pid, ports, processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.data_dir import DataDir
-from txstore.server.launcher.supervisor import START_ATTEMPTS
-from txstore.server.launcher.up import is_free
+from txstore.config.data_dir import DataDir
 
 
 @pytest.fixture

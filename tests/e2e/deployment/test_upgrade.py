@@ -34,8 +34,8 @@ from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
+from txstore.config.data_dir import DataDir
 from txstore.errors import AuthenticationFailed, ConstraintViolation, KeyReused
-from txstore.server.config.data_dir import DataDir
 from txstore.version import VERSION
 
 SINGLE_NODE: dict[str, Any] = {"nodes": 1, "shards": 2, "replicas": 1, "restart_s": None}

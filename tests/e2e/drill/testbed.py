@@ -17,8 +17,8 @@ from tests.support.admin import AdminClient
 from tests.support.cluster import LocalCluster
 from tests.support.rest import ApiClient
 from tests.support.web import WebServer
+from txstore.config.data_dir import DataDir
 from txstore.errors import StoreError
-from txstore.server.config.data_dir import DataDir
 
 ACCOUNTS = 1_000
 BALANCE = 1_000_000

@@ -28,8 +28,8 @@ from tests.e2e.faults.kill import BankTest, Round
 from tests.support.clocks import ClockedCluster
 from tests.support.cluster import NotReady, keep_on_failure
 from tests.support.small_disk import filled, mounted
+from txstore.config.data_dir import DataDir
 from txstore.errors import StoreError
-from txstore.server.config.data_dir import DataDir
 
 FAULT_S = 6.0
 MAX_RECOVERY_S = 60.0  # a slower recovery is a violation

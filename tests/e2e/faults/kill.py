@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
+from monitoring.server.launcher.up import NODE_RESTART_S
 from tests.e2e.faults import clients, node_faults
 from tests.e2e.faults.observer import IN_DOUBT_MAX_MS, Collector, Observer
 from tests.e2e.faults.shared_state import SharedState
@@ -31,7 +32,6 @@ from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.requests import Reply
-from txstore.server.launcher.up import NODE_RESTART_S
 
 PYTHON_CLIENTS = 4
 REST_CLIENTS = 3

@@ -27,7 +27,7 @@ CHECK_EVERY_S = 5.0
 # The holder never looks at its lock, so only the fence stops it.
 HOLDER = f"""
 import itertools, sys
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 from txstore.client import Cluster
 from txstore.errors import LockLost
 

@@ -13,8 +13,8 @@ from tests.support import timeouts
 from tests.support.cluster import running_cluster
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
+from txstore.config.data_dir import DataDir
 from txstore.protocol import ids
-from txstore.server.config.data_dir import DataDir
 
 
 @pytest.fixture(scope="module")

@@ -24,13 +24,13 @@ from django.conf import settings
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.rules import GroupLeader, ReplicaLag
 from monitoring.checks.states import is_bad
+from monitoring.server.operations import placement
 from tests.e2e.grow.workloads import Backup, Counters, Feed, Histories, repeating
 from tests.support.cluster import LocalCluster, keep_on_failure
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.protocol.placement import GroupMoveInfo, GroupMoveKind, PlacementView
-from txstore.server.operations import placement
 
 if TYPE_CHECKING:
     from tests.e2e.grow.shop import Shop

@@ -16,6 +16,8 @@ from typing import Any
 
 from monitoring.selfcheck.run import WORKLOADS, WorkloadRunner
 from monitoring.selfcheck.scratch import ScratchTables
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive, Timeline
 from tests.e2e.faults import histories
 from tests.support.backups import restore_from
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
@@ -24,8 +26,6 @@ from tests.support.processes import die_with_parent
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive, Timeline
 
 
 @contextmanager

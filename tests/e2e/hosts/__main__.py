@@ -32,9 +32,9 @@ from tests.support.browser import Window, chromium
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import webhook_server
 from txstore.client import Cluster
+from txstore.config.authority import SERVER, Authority, Subject
+from txstore.config.tls import ServerCertificate
 from txstore.errors import AuthenticationFailed, TxnOutcome
-from txstore.server.config.authority import SERVER, Authority, Subject
-from txstore.server.config.tls import ServerCertificate
 
 KILLED = "killed"
 REPLACED = "replaced"

@@ -27,7 +27,7 @@ COMMANDS = {
     "web": "txstore.server.web",
     "worker": "worker",
     "beat": "beat",
-    "agent": "txstore.server.agent",
+    "agent": "monitoring.server.agent",
     "archiver": "txstore.server.backups",
 }
 

@@ -6,9 +6,9 @@ import psycopg
 import pytest
 from django.core.management import call_command
 
+from monitoring.server.launcher import up
 from tests.support.cluster import free_ports
-from txstore.server.config.data_dir import DataDir
-from txstore.server.launcher import up
+from txstore.config.data_dir import DataDir
 
 
 def host_ports() -> dict[str, str]:

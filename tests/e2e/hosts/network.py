@@ -17,7 +17,7 @@ from pathlib import Path
 from tests.support import programs
 from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 BRIDGE = "br0"
 CLIENT_IP = "10.43.0.100"

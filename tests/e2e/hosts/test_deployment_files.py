@@ -14,8 +14,8 @@ import yaml
 from tests.support import programs
 from tests.support.cluster import ROOT, free_ports
 from tests.support.waiting import eventually
-from txstore.server.config.authority import Authority
-from txstore.server.config.data_dir import DataDir
+from txstore.config.authority import Authority
+from txstore.config.data_dir import DataDir
 
 MANIFESTS = ROOT / "docker/kubernetes/txstore.yaml"
 

@@ -17,22 +17,22 @@ import psycopg
 import pytest
 from django.core.management import CommandError
 
+from monitoring.server import agent, store
+from monitoring.server.hosts import registry, reports, rpc, setup, tokens
+from monitoring.server.launcher import up
+from monitoring.server.operations.subcommands import configure
+from monitoring.server.pgwire import admin_client
 from nodes.core.locality import Locality
 from nodes.runtime.config import load
 from tests.e2e.hosts.joining import connect, host_ports, set_up
+from tests.monitoring.server.api.commands import run
 from tests.support.cluster import ROOT
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
-from tests.txstore.server.api.commands import run
 from txstore.client import Cluster
-from txstore.server import agent, store
-from txstore.server.config import shared_settings
-from txstore.server.config.authority import Authority
-from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
-from txstore.server.hosts import registry, reports, rpc, setup, tokens
-from txstore.server.launcher import up
-from txstore.server.operations.subcommands import configure
-from txstore.server.pgwire import admin_client
+from txstore.config import shared_settings
+from txstore.config.authority import Authority
+from txstore.config.data_dir import DataDir, DataDirError, Host, Topology
 
 MAIL = {"TXSTORE_MAIL_TO": "operators@example.com"}
 

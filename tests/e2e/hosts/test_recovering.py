@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 from django.core.management import call_command
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive, Timeline
+from monitoring.server.hosts import tokens
+from monitoring.server.launcher import up
 from tests.support.cluster import free_ports
 from tests.support.up import Up, node_pid, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive, Timeline
-from txstore.server.config.data_dir import DataDir
-from txstore.server.hosts import tokens
-from txstore.server.launcher import up
+from txstore.config.data_dir import DataDir
 
 UP_VARIABLES = {"TXSTORE_METRICS_PORT": "0", "TXSTORE_RESTART_S": "never"}  # a killed node must stay down
 

@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from psycopg import errors
 
+from monitoring.server.pgwire.startup import FRESH_S
 from nodes.pgwire.messages import framed, strings
 from tests.support.cluster import HOST
 from tests.support.other_host import other_host
@@ -22,7 +23,6 @@ from tests.support.raw_protocol import RawConnection, startup
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.pgwire.startup import FRESH_S
 
 OLD = "old-secret"
 NEW = "new-secret"

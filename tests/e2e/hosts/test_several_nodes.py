@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.server.hosts import tokens
+from monitoring.server.launcher import up
 from tests.e2e.hosts.joining import connect, set_up
 from tests.support.cluster import free_ports
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
-from txstore.server.config.data_dir import DataDir
-from txstore.server.hosts import tokens
-from txstore.server.launcher import up
+from txstore.config.data_dir import DataDir
 
 pytestmark = pytest.mark.long
 

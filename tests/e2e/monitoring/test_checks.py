@@ -26,7 +26,7 @@ from tests.support.tiers import long
 from tests.support.up import Up, assert_clean_logs, node_pid, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.webhook import webhook_server
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 MAX_MEMORY_MB = 125  # measured for the worker on Python 3.14: 115 with Redis after a self-check
 SWITCH_SELF_CHECK = "task = PeriodicTask.objects.get(name='Self-check'); task.enabled = {}; task.save()"

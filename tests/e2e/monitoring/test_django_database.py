@@ -22,7 +22,7 @@ from tests.support.redis import redis_server
 from tests.support.rest import ApiClient
 from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config.data_dir import DataDir, Topology
+from txstore.config.data_dir import DataDir, Topology
 
 pytestmark = pytest.mark.long
 

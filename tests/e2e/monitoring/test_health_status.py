@@ -25,7 +25,7 @@ from tests.support.up import Up, node_pid, ports, terminate
 from tests.support.waiting import eventually
 from tests.support.webhook import webhook_server
 from txstore.client import Cluster
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 pytestmark = pytest.mark.alone
 

@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from oteltap.oteltap_core import OtelTapCore
 
+from monitoring.server.tracing import traceparent
 from tests.support import bank
 from tests.support.cluster import HOST, LocalCluster, free_ports
 from tests.support.external_databases import DatabaseTestbed, add
@@ -24,7 +25,6 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.protocol import ids
-from txstore.server.tracing import traceparent
 
 POST = f"POST {PATH}"
 ECHO_QUERY = {"database": "billing", "sql": "SELECT current_query(); -- of the caller"}

@@ -19,7 +19,7 @@ from tests.support.mutants import copy_with
 from tests.support.rest import ApiClient
 from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
-from txstore.server.config.data_dir import DataDir, Topology
+from txstore.config.data_dir import DataDir, Topology
 
 RUNS = 8
 

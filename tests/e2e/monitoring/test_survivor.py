@@ -14,7 +14,7 @@ from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from tests.support.webhook import webhook_server
-from txstore.server.config.data_dir import DataDir, Host
+from txstore.config.data_dir import DataDir, Host
 
 PAGES = ("cluster/", "alerts/", "monitoring/checkstate/", "cluster/nodes/", "in-doubt/", "running/", "auth/user/")
 

@@ -15,13 +15,13 @@ from uuid import uuid4
 import psycopg
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.record import Identity, Phase, Progress, Record, State
 from tests.e2e.moving.rehearsal.testbed import Command, Connection
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.postgres import BINARIES_15
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.server.moving.record import Identity, Phase, Progress, Record, State
 
 READ_ONLY = "25006"
 SCHEMA = """CREATE TABLE notes (id serial PRIMARY KEY, body text);

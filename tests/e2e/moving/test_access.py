@@ -13,6 +13,15 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
+from monitoring.server.backups.archive import BackupError
+from monitoring.server.backups.targets import Target
+from monitoring.server.moving.access import (
+    Access,
+    access_change,
+    closed_creation,
+    find_database,
+    mover_statement,
+)
 from tests.support.backups import back_up, restore_from
 from tests.support.cluster import LocalCluster
 from tests.support.rest import PATH, ApiClient
@@ -24,15 +33,6 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, Conflict, NotSupported, StoreError, TransactionAborted
 from txstore.protocol.applications import RIGHTS
 from txstore.protocol.requests import Reply, Request, Statement
-from txstore.server.backups.archive import BackupError
-from txstore.server.backups.targets import Target
-from txstore.server.moving.access import (
-    Access,
-    access_change,
-    closed_creation,
-    find_database,
-    mover_statement,
-)
 
 CUTOVER = "is a copy of a PostgreSQL database"
 FINISH = "txstore move finish"

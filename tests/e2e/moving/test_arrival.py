@@ -13,6 +13,11 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.access import mover_statement, submit
+from monitoring.server.moving.record import Identity, Phase, State
+from monitoring.server.moving.source import catalog, publication, slots
+from monitoring.server.moving.source.address import Source
+from monitoring.server.moving.source.stream import ChangeStream, Commit
 from tests.e2e.moving.moves import ADD_NOTE, Move, output_of, stop
 from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.support.cluster import LocalCluster, running_cluster
@@ -20,11 +25,6 @@ from tests.support.postgres import BINARIES, BINARIES_15, server
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 from txstore.errors import StoreError
-from txstore.server.moving.access import mover_statement, submit
-from txstore.server.moving.record import Identity, Phase, State
-from txstore.server.moving.source import catalog, publication, slots
-from txstore.server.moving.source.address import Source
-from txstore.server.moving.source.stream import ChangeStream, Commit
 
 SETTINGS = ("wal_level=logical", "fsync=off")
 NAME = "txstore_move_00000001"

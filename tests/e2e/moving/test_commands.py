@@ -15,24 +15,24 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.management.commands.move import Command as MoveCommand
+from monitoring.server.moving.access import find_database, mover_statement
+from monitoring.server.moving.errors import MoveError
+from monitoring.server.moving.record import Action, Identity, Phase, Progress
+from monitoring.server.moving.reporter import INTERVAL_S
+from monitoring.server.moving.source.obstacles import MAX_SEQUENCES
+from monitoring.server.moving.source.write_fence import prepare_write_fence
 from tests.e2e.moving.moves import ADD_NOTE, MOVERS, NOTES, SCHEMA, Move, output_of, stop
 from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.postgres import server
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from tests.support.web import WebServer
+from txstore.config.data_dir import DataDir
 from txstore.errors import SnapshotTooOld
 from txstore.protocol import audit
 from txstore.protocol.requests import Request
-from txstore.server.backups import dump
-from txstore.server.config.data_dir import DataDir
-from txstore.server.management.commands.move import Command as MoveCommand
-from txstore.server.moving.access import find_database, mover_statement
-from txstore.server.moving.errors import MoveError
-from txstore.server.moving.record import Action, Identity, Phase, Progress
-from txstore.server.moving.reporter import INTERVAL_S
-from txstore.server.moving.source.obstacles import MAX_SEQUENCES
-from txstore.server.moving.source.write_fence import prepare_write_fence
 
 HISTORY_KEPT_MS = 10_000
 HELD_S = 5  # the mover begins a new attempt within this time

@@ -15,6 +15,12 @@ import pytest
 from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.backups import dump
+from monitoring.server.moving.access import Access, access_change, submit
+from monitoring.server.moving.errors import SchemaChanged
+from monitoring.server.moving.record import Identity
+from monitoring.server.moving.source.address import Source
+from monitoring.server.moving.source.schema_watch import check_schema, fingerprints
 from tests.e2e.moving.moves import Move, migrate, output_of, stop
 from tests.e2e.moving.rehearsal.testbed import Connection
 from tests.support.cluster import running_cluster
@@ -22,12 +28,6 @@ from tests.support.postgres import BINARIES_15, server
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import eventually
 from txstore.errors import SnapshotTooOld
-from txstore.server.backups import dump
-from txstore.server.moving.access import Access, access_change, submit
-from txstore.server.moving.errors import SchemaChanged
-from txstore.server.moving.record import Identity
-from txstore.server.moving.source.address import Source
-from txstore.server.moving.source.schema_watch import check_schema, fingerprints
 
 ROLES = """CREATE ROLE app LOGIN; CREATE ROLE reporter LOGIN;
     CREATE ROLE mover LOGIN REPLICATION IN ROLE app, pg_read_all_stats;

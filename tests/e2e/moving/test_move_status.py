@@ -16,13 +16,13 @@ from monitoring import collect
 from monitoring.checks.rules import Moves
 from monitoring.checks.states import CheckSample
 from monitoring.health.runs import run_check
+from monitoring.server import store
+from monitoring.server.moving import health, record, status
+from monitoring.server.moving.record import Identity, Phase, Progress, Record, State, summaries
+from monitoring.server.moving.unfit import UnfitTable
 from tests.support.cluster import HOST, LocalCluster, free_ports
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.server import store
-from txstore.server.moving import health, record, status
-from txstore.server.moving.record import Identity, Phase, Progress, Record, State, summaries
-from txstore.server.moving.unfit import UnfitTable
 
 MIB = 1 << 20
 SOURCE = "dbname=shop host=old.example"

@@ -10,15 +10,15 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from monitoring.server.moving.record import Phase
 from tests.e2e.moving.moves import Move, stop
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.postgres import server
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.server.moving.record import Phase
 
 ROWS = 150_000
-SHORT_TIMEOUT = "from txstore.server.moving import writing; writing.TIMEOUT_S = 3"  # so an outage outlasts a request
+SHORT_TIMEOUT = "from monitoring.server.moving import writing; writing.TIMEOUT_S = 3"  # so an outage outlasts a request
 SUMMARY = "SELECT count(*), count(DISTINCT n) FROM events"
 ROWS_READ = "SELECT seq_tup_read FROM pg_stat_user_tables WHERE relname = 'events'"
 

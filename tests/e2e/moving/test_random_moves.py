@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.record import Phase
 from tests.e2e.moving.moves import Move, output_of
 from tests.e2e.moving.random_moves import LOCALES, Application, comparable, random_settings
 from tests.e2e.moving.rehearsal.testbed import Connection
@@ -23,7 +24,6 @@ from tests.support.postgres import BINARIES, server
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import eventually
-from txstore.server.moving.record import Phase
 
 PASSWORD = "of the application"
 # Under these settings, each value has one text, which loses nothing.

@@ -11,14 +11,14 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.source.address import Source
+from monitoring.server.moving.source.dump import dump_schema
+from monitoring.server.moving.source.obstacles import catalog_obstacles
 from tests.e2e.moving import schema_sources
 from tests.support import postgres
 from tests.support.cluster import LocalCluster
 from tests.support.sql_server import SqlServer
 from txstore.protocol.namespaces import BUILT_IN
-from txstore.server.moving.source.address import Source
-from txstore.server.moving.source.dump import dump_schema
-from txstore.server.moving.source.obstacles import catalog_obstacles
 
 MOVE = "txstore_move_00000001"
 RUN_S = 300
@@ -26,10 +26,10 @@ SETTINGS = ("fsync=off", "wal_level=logical", "shared_preload_libraries=pg_stat_
 PRELUDE = f"""
 import json
 from txstore.errors import StoreError
-from txstore.server import store
-from txstore.server.moving import check, record, schema
-from txstore.server.moving.errors import MoveError
-from txstore.server.moving.source.address import Source
+from monitoring.server import store
+from monitoring.server.moving import check, record, schema
+from monitoring.server.moving.errors import MoveError
+from monitoring.server.moving.source.address import Source
 
 cluster = store.operator_client()
 

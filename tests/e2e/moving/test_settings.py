@@ -12,6 +12,10 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.access import submit
+from monitoring.server.moving.record import Phase, Progress
+from monitoring.server.moving.source import settings
+from monitoring.server.moving.source.address import Source
 from nodes.sql.values.collations import Collation
 from tests.e2e.moving.moves import Move
 from tests.e2e.moving.rehearsal.testbed import Connection
@@ -20,10 +24,6 @@ from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
 from txstore.protocol.requests import LOCALE_SETTINGS, Statement, StatementContext
-from txstore.server.moving.access import submit
-from txstore.server.moving.record import Phase, Progress
-from txstore.server.moving.source import settings
-from txstore.server.moving.source.address import Source
 
 PASSWORD = "of the application"
 GERMAN_SERVER = """
@@ -62,9 +62,9 @@ QUERIES = (
 )
 DIFFERENCES = """
 import json
-from txstore.server import store
-from txstore.server.moving import settings
-from txstore.server.moving.source.address import Source
+from monitoring.server import store
+from monitoring.server.moving import settings
+from monitoring.server.moving.source.address import Source
 sides = settings.of_source(Source({address!r}).connect()), settings.of_store(store.operator_client(), {database!r})
 print(json.dumps(settings.differences(*sides, str, ["app"])))
 """

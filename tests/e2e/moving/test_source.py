@@ -16,16 +16,16 @@ from msgspec.structs import replace
 from psycopg.conninfo import make_conninfo
 from psycopg.errors import ReadOnlySqlTransaction
 
+from monitoring.server.moving.changes import Change, SequenceValue, Table, Truncate
+from monitoring.server.moving.errors import MoveError, SchemaChanged, SlotLost, SourceUnavailable, WriteFenceBlocked
+from monitoring.server.moving.source import catalog, obstacles, publication, schema_watch, slots, snapshots, write_fence
+from monitoring.server.moving.source.address import Connection, Source
+from monitoring.server.moving.source.dump import dump_schema
+from monitoring.server.moving.source.staging import Sign, Stage
+from monitoring.server.moving.source.stream import Begin, ChangeStream, Commit, Event, Reached
 from tests.support.postgres import BINARIES, BINARIES_15, PostgresServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.moving.changes import Change, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import MoveError, SchemaChanged, SlotLost, SourceUnavailable, WriteFenceBlocked
-from txstore.server.moving.source import catalog, obstacles, publication, schema_watch, slots, snapshots, write_fence
-from txstore.server.moving.source.address import Connection, Source
-from txstore.server.moving.source.dump import dump_schema
-from txstore.server.moving.source.staging import Sign, Stage
-from txstore.server.moving.source.stream import Begin, ChangeStream, Commit, Event, Reached
 
 PASSWORD = "s3cret p@ss/w'rd"
 LONG_TEXT = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 400) n)"  # it is stored out of line

@@ -10,12 +10,12 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.source.address import Source
+from monitoring.server.moving.source.dump import dump_schema
 from tests.e2e.moving.moves import BUILDS, Move
 from tests.support import postgres
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
-from txstore.server.moving.source.address import Source
-from txstore.server.moving.source.dump import dump_schema
 
 TABLES = """
 CREATE TABLE "a ""b" (id int, "c d" text DEFAULT ' ALTER COLUMN id SET (');

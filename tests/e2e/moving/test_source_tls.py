@@ -15,10 +15,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.moving.errors import MoveError, PasswordMissing
+from monitoring.server.moving.source.address import Source
+from monitoring.server.moving.source.dump import dump_schema
 from tests.support.postgres import PostgresServer
-from txstore.server.moving.errors import MoveError, PasswordMissing
-from txstore.server.moving.source.address import Source
-from txstore.server.moving.source.dump import dump_schema
 
 PASSPHRASE = " it's #1 = süß"
 

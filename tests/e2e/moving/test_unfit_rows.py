@@ -10,14 +10,14 @@ import psycopg
 import pytest
 
 from monitoring.checks.rules import Moves, MovesPoll
+from monitoring.server.moving import health, unfit
+from monitoring.server.moving.record import State, summaries
 from tests.e2e.moving.moves import ADD_NOTE, Move, output_of, stop
 from tests.e2e.moving.rehearsal.testbed import Command, Connection
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.postgres import server
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.server.moving import health, unfit
-from txstore.server.moving.record import State, summaries
 
 SWITCH_UNIQUE = "UPDATE pg_index SET indisunique = %s WHERE indexrelid = %s::regclass"
 LONG_TEXT = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 300) AS n)"  # an update leaves it out

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.moving import reading, verify, way_back
+from monitoring.server.moving.changes import SequenceValue
+from monitoring.server.moving.errors import Diverged, SchemaChanged
+from monitoring.server.moving.source.snapshots import open_snapshot
 from tests.e2e.moving.twins import NAME, Twins, twin_databases
 from tests.support.cluster import running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, SnapshotTooOld
-from txstore.server.backups import dump
-from txstore.server.moving import reading, verify, way_back
-from txstore.server.moving.changes import SequenceValue
-from txstore.server.moving.errors import Diverged, SchemaChanged
-from txstore.server.moving.source.snapshots import open_snapshot
 
 SHOP = [
     'CREATE SCHEMA "Back Office"',

@@ -11,17 +11,17 @@ from uuid import uuid4
 import psycopg
 import pytest
 
+from monitoring.server.moving import writing
+from monitoring.server.moving.access import Access, access_change, closed_creation, mover_statement
+from monitoring.server.moving.changes import Change, SequenceValue, Table, Truncate
+from monitoring.server.moving.errors import Diverged
+from monitoring.server.moving.record import Identity, Record
+from monitoring.server.moving.unfit import UnfitTable, UnfitTables, descriptions
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, OutcomeUnknown, Unavailable
 from txstore.protocol.requests import Request
-from txstore.server.moving import writing
-from txstore.server.moving.access import Access, access_change, closed_creation, mover_statement
-from txstore.server.moving.changes import Change, SequenceValue, Table, Truncate
-from txstore.server.moving.errors import Diverged
-from txstore.server.moving.record import Identity, Record
-from txstore.server.moving.unfit import UnfitTable, UnfitTables, descriptions
 
 TIMEOUT_S = 120
 TOASTED_CHARACTERS = 300  # an update leaves out a longer value that it has not changed, as pgoutput does

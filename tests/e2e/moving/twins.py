@@ -11,15 +11,15 @@ from uuid import uuid4
 import psycopg
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.backups import dump
+from monitoring.server.moving import verify, way_back
+from monitoring.server.moving.changes import Table
+from monitoring.server.moving.source.address import Connection, Source
+from monitoring.server.moving.source.catalog import list_tables
+from monitoring.server.moving.source.snapshots import open_snapshot
+from monitoring.server.moving.source.write_fence import raise_write_fence
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
-from txstore.server.backups import dump
-from txstore.server.moving import verify, way_back
-from txstore.server.moving.changes import Table
-from txstore.server.moving.source.address import Connection, Source
-from txstore.server.moving.source.catalog import list_tables
-from txstore.server.moving.source.snapshots import open_snapshot
-from txstore.server.moving.source.write_fence import raise_write_fence
 
 NAME = "txstore_move_0123abcd"
 

@@ -12,20 +12,20 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from monitoring.checks.rules import Certificates
+from monitoring.server import store
+from monitoring.server.operations import credentials
 from nodes.runtime import rights
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.atomic import decisions
 from txstore.client import Cluster
+from txstore.config.authority import Subject
+from txstore.config.data_dir import DataDir
 from txstore.errors import AuthenticationFailed, Forbidden, LockLost, StoreError
 from txstore.protocol import library_sql
 from txstore.protocol.applications import DEFAULT_RIGHTS, RIGHTS, sql_user_right, user_of
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.requests import Request, Statement
-from txstore.server import store
-from txstore.server.config.authority import Subject
-from txstore.server.config.data_dir import DataDir
-from txstore.server.operations import credentials
 
 
 def connect(cluster: LocalCluster, secret: str | Path, node: int = 1) -> Cluster:

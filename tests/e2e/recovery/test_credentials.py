@@ -19,11 +19,11 @@ from tests.support.cluster import LocalCluster
 from tests.support.timeouts import load_pause_s
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
+from txstore.config.authority import Authority, Subject, to_text
+from txstore.config.data_dir import DataDir
 from txstore.errors import AuthenticationFailed, Forbidden, StoreError
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.ids import group_code
-from txstore.server.config.authority import Authority, Subject, to_text
-from txstore.server.config.data_dir import DataDir
 
 ROLES = (CredentialRole.NODE, CredentialRole.CLIENT, CredentialRole.OPERATOR)
 TERM = 10_000

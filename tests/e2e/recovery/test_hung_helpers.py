@@ -8,13 +8,13 @@ from collections.abc import Iterator
 
 import pytest
 
+from monitoring.server.worker.probes import QUERY
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.node_processes import pids_of
 from tests.support.processes import is_alive
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
-from txstore.server.worker.probes import QUERY
 
 pytestmark = pytest.mark.long
 

@@ -22,8 +22,8 @@ from tests.support.transfers import TransferLoad, whole_transfers
 from tests.support.waiting import eventually
 from txstore.atomic import decisions
 from txstore.atomic.databases import IDENTITY
+from txstore.config.data_dir import DataDir
 from txstore.errors import Unavailable
-from txstore.server.config.data_dir import DataDir
 
 SHARDS = 3
 DIES_AT_A_STEP = """

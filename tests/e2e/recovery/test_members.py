@@ -10,6 +10,7 @@ from uuid import uuid4
 
 import pytest
 
+from monitoring.server.operations import members
 from nodes.network.known_nodes import REMOVED_GRACE_S
 from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import bank
@@ -18,7 +19,6 @@ from tests.support.transfers import TransferLoad, verify
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, NotFound
-from txstore.server.operations import members
 
 FLUSH_S = 2.0  # by then the stores hold all applied entries, so a restarted node knows them at once
 

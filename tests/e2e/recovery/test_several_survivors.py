@@ -20,6 +20,9 @@ from pathlib import Path
 
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import STALL, Archive, Timeline
+from monitoring.server.backups.stalls import Stall
 from nodes.recovery.offer import RemoteFiles
 from nodes.runtime.config import load
 from tests.support import bank
@@ -29,12 +32,9 @@ from tests.support.recoveries import recover, wait_recoverable
 from tests.support.transfers import TransferLoad, whole_transfers
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
+from txstore.config.data_dir import DataDir
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.roles import STATE_TABLE
-from txstore.server.backups import dump
-from txstore.server.backups.archive import STALL, Archive, Timeline
-from txstore.server.backups.stalls import Stall
-from txstore.server.config.data_dir import DataDir
 
 SHARDS = 4
 COUNTERS = bank.counter_ids(SHARDS)

@@ -14,7 +14,7 @@ from tests.support.logs import log_errors
 from tests.support.rest import PATH, ApiClient, ApiResponse, check_problem
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-from txstore.server.config.data_dir import DataDir
+from txstore.config.data_dir import DataDir
 
 # Creates three users with their tokens, and one expired token.
 CREATE_USERS = """

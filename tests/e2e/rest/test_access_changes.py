@@ -23,8 +23,8 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer, serving
 from txstore.client import Cluster
 from txstore.client.pool import request_origin
+from txstore.config.data_dir import DataDir
 from txstore.protocol.requests import Origin
-from txstore.server.config.data_dir import DataDir
 
 TOKENS = "/api/v1/tokens"
 LOCKS = "/api/v1/locks"

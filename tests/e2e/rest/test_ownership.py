@@ -124,7 +124,7 @@ def test_an_operator_can_end_any_transaction_and_that_is_logged(
         check_problem(post(alice, f"{url}/commit"), 409, "aborted")
     assert balance(bank, 4) == before
     listing = (
-        "from txstore.server.models import Operation; print(*Operation.objects.values_list('by', 'what'), sep='\\n')"
+        "from monitoring.server.models import Operation; print(*Operation.objects.values_list('by', 'what'), sep='\\n')"
     )
     response = web.manage("shell", "--verbosity", "0", "-c", listing)
     id = url.rpartition("/")[2]

@@ -10,6 +10,7 @@ import httpx
 import psycopg
 import pytest
 
+from monitoring.server.state import remote
 from tests.support.admin import AdminClient
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.other_host import Shell, other_host
@@ -17,8 +18,7 @@ from tests.support.rest import ApiClient, check_problem, post
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer, serving
-from txstore.server.config.data_dir import DataDir
-from txstore.server.state import remote
+from txstore.config.data_dir import DataDir
 
 TOKENS = "/api/v1/tokens"
 PASSWORD = "a-long-password"
@@ -178,7 +178,7 @@ def test_one_host_runs_a_job_and_the_other_gets_the_results(hosts):
 
 def test_a_host_that_cannot_save_a_revocation_refuses_tokens_and_sql_users(first, second):
     token = new_user(first, "mallory")
-    first("from txstore.server.api import auth; from txstore.server.pgwire import users")
+    first("from monitoring.server.api import auth; from monitoring.server.pgwire import users")
     log_ins = "users.look_up(username='mallory')", f"auth._look_up(b'', {token!r}, False)"
     second("follower.catch_up(); User.objects.filter(username='mallory').update(is_active=False)")
     first("connection.cursor().execute('PRAGMA query_only = ON'); None")
@@ -189,8 +189,9 @@ def test_a_host_that_cannot_save_a_revocation_refuses_tokens_and_sql_users(first
 
 
 def test_a_host_that_has_not_got_the_users_calls_no_log_in_wrong(first):
-    first("from unittest import mock; from txstore.server.api import auth; from txstore.server.pgwire import users")
-    first("from txstore.server.pages.login import HostLoginForm")
+    first("from unittest import mock")
+    first("from monitoring.server.api import auth; from monitoring.server.pgwire import users")
+    first("from monitoring.server.pages.login import HostLoginForm")
     first("empty = mock.patch.object(follower, 'is_filled', lambda: False); empty.start(); None")
     refused = [first.error("users.look_up(username='unseen')"), first.error("auth._look_up(b'', 'unseen', False)")]
     form_error = first("HostLoginForm().get_invalid_login_error().code")
@@ -199,7 +200,9 @@ def test_a_host_that_has_not_got_the_users_calls_no_log_in_wrong(first):
 
 
 def test_privileges_that_the_store_does_not_tell_are_unconfirmed(first):
-    first("from unittest import mock; from txstore.errors import Unavailable; from txstore.server.pgwire import users")
+    first(
+        "from unittest import mock; from txstore.errors import Unavailable; from monitoring.server.pgwire import users"
+    )
     look_up = "account = users.look_up(username='from-before').account"
     first(f"with mock.patch.object(type(store.cluster()), 'access_summary', side_effect=Unavailable('')): {look_up}")
     assert first("account.may_read, account.is_unconfirmed") == [False, True]

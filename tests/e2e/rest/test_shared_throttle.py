@@ -10,13 +10,13 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
+from monitoring.server.accounts.password_forms import USER_AT_ADDRESS
 from tests.support.admin import AdminClient
 from tests.support.cluster import LocalCluster
 from tests.support.logs import log_errors
 from tests.support.redis import Redis, redis_server
 from tests.support.rest import ApiClient, check_problem
 from tests.support.web import WebServer
-from txstore.server.accounts.password_forms import USER_AT_ADDRESS
 
 pytestmark = pytest.mark.long
 

@@ -12,11 +12,11 @@ from contextlib import ExitStack
 import psycopg
 import pytest
 
+from monitoring.server.pgwire.users import MAX_CONNECTIONS
 from nodes.gateway.interactive import MAX_OPEN_PER_USER
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
-from txstore.server.pgwire.users import MAX_CONNECTIONS
 
 CANCEL_REQUEST = struct.pack(">II", 16, 80877102)
 
@@ -47,7 +47,7 @@ def test_a_role_gets_its_connections_and_transactions_and_then_an_error(server: 
 
 
 def _cancel_key(server: SqlServer, pid: int) -> bytes:
-    code = f"from txstore.server.pgwire.admin_client import cancel_key; print(cancel_key({pid}).hex())"
+    code = f"from monitoring.server.pgwire.admin_client import cancel_key; print(cancel_key({pid}).hex())"
     return bytes.fromhex(server.web.manage("shell", "--verbosity", "0", "-c", code).splitlines()[-1])
 
 

@@ -15,7 +15,7 @@ from monitoring.alerts import dispatch
 from tests.support.alerts import record_run
 from tests.support.cluster import free_ports
 from tests.support.webhook import WebhookReceiver, webhook_server
-from txstore.server.config import environment
+from txstore.config import environment
 
 
 class AlertHarness:

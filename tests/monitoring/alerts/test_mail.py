@@ -24,7 +24,7 @@ from monitoring.alerts import dispatch, mail
 from monitoring.models import Receiver
 from tests.support.cluster import free_ports
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.config import environment
+from txstore.config import environment
 
 ARCHIVE = "archive@example.org"
 ONCALL = "oncall@example.org"

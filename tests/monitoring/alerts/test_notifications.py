@@ -15,8 +15,8 @@ from monitoring.health import overall, watchdog
 from monitoring.models import RELAPSE_WINDOW, Alert, Receiver, Silence
 from tests.support import statuses
 from tests.support.alerts import OVERLOAD_ROUNDS, ROUND_S, overload, record_run
-from txstore.server.config import environment
-from txstore.server.config.data_dir import DataDir, Host
+from txstore.config import environment
+from txstore.config.data_dir import DataDir, Host
 
 HOUR = 3_600
 

@@ -17,7 +17,7 @@ from monitoring.alerts.catalog import EVIDENCE, INHIBITIONS
 from monitoring.checks.rules import TITLES
 from monitoring.export.__main__ import ROOT, files
 from monitoring.models import Alert, SeriesAnomaly, Silence
-from txstore.server.models import Operation
+from monitoring.server.models import Operation
 
 LIST = "/admin/alerts/"
 FORM = {"reason": "a new disk", "minutes": 60}

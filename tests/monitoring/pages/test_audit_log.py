@@ -8,9 +8,9 @@ import pytest
 from django.test import Client
 from django.utils.html import strip_tags
 
+from monitoring.server.models import Operation, Via
 from tests.support.fake_admin import FakeCluster
 from txstore.errors import TxnOutcome
-from txstore.server.models import Operation, Via
 
 
 @pytest.mark.django_db

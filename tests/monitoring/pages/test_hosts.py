@@ -9,9 +9,9 @@ import pytest
 from django.contrib.auth.models import Group, User
 from django.test import Client
 
-from txstore.server.config.data_dir import DataDir, Host, Topology
-from txstore.server.hosts import setup
-from txstore.server.launcher.supervisor import ProgramState, RunState
+from monitoring.server.hosts import setup
+from monitoring.server.launcher.supervisor import ProgramState, RunState
+from txstore.config.data_dir import DataDir, Host, Topology
 
 pytestmark = pytest.mark.django_db
 PAGE = "/admin/cluster/hosts/"

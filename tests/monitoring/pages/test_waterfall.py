@@ -8,9 +8,9 @@ from django.core.exceptions import ImproperlyConfigured
 from monitoring.pages.waterfall import waterfall
 from nodes.recorders.waterfall import MAX_TIMINGS, Waterfall
 from tests.support.fake_admin import BEGUN_US, TXN, transaction
+from txstore.config.environment import trace_url
 from txstore.protocol.requests import TimingKind
 from txstore.protocol.sqlcommenter import split_comment
-from txstore.server.config.environment import trace_url
 
 TRACEPARENT = f"00-{'a' * 32}-{'b' * 16}-01"
 

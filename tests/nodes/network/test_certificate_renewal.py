@@ -9,8 +9,8 @@ import pytest
 from nodes.network import transport
 from tests.nodes.network.harness import RunAsync, authenticate, messages, running
 from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY, SECRETS, bundle
+from txstore.config.authority import Subject
 from txstore.protocol.credentials import CredentialRole
-from txstore.server.config.authority import Subject
 
 
 @pytest.fixture(autouse=True)

@@ -18,9 +18,9 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.client.aio import AsyncioEnvironment
 from txstore.client.connection import Connection, EndOfStream, Unreachable
 from txstore.client.threads import BlockingEnvironment, run
+from txstore.config.authority import SERVER, Subject
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import CredentialRole
-from txstore.server.config.authority import SERVER, Subject
 
 
 class ClientAdapter:

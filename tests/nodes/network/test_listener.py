@@ -27,9 +27,9 @@ from tests.nodes.network.harness import (
 )
 from tests.support.certificates import AUTHORITY
 from txstore.client.connection import Unreachable
+from txstore.config.authority import Subject
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.handshake import TemporaryRefusal
-from txstore.server.config.authority import Subject
 
 LOW_LIMITS = replace(FAST_RETRY, unauthenticated=3, clients=2)
 

@@ -26,9 +26,9 @@ from tests.nodes.network.harness import (
 )
 from tests.support.certificates import AUTHORITY, forged
 from tests.support.waiting import TIMEOUT_S
+from txstore.config.authority import SERVER, Subject
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, encode_frame
-from txstore.server.config.authority import SERVER, Subject
 
 
 @pytest.mark.parametrize(

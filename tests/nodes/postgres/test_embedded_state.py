@@ -6,9 +6,9 @@ from datetime import datetime
 
 import pytest
 
+from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from
 from txstore.errors import NotSupported
-from txstore.server.backups.targets import Target
 
 
 def test_now_is_the_time_of_the_transaction_in_any_spelling(store):

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from monitoring.server.backups.archive import BackupError
+from monitoring.server.backups.databases import by_database, selected_ids
+from monitoring.server.backups.targets import Target
 from nodes.sql.databases import all_databases, find_database
 from nodes.sql.schema import SYSTEM_TABLE
 from tests.support.backups import back_up, restore_from
 from tests.support.waiting import eventually
 from txstore.protocol import temporary
 from txstore.protocol.requests import Request, SchemaObject, Statement, StatementContext
-from txstore.server.backups.archive import BackupError
-from txstore.server.backups.databases import by_database, selected_ids
-from txstore.server.backups.targets import Target
 
 SCHEMA = """CREATE EXTENSION citext
 CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE SECURITY DEFINER RETURN a

@@ -7,13 +7,13 @@ import random
 
 import pytest
 
+from monitoring.server.backups.hidden import write_rows
 from tests.nodes.sql.differential import DatabasePair, StoreClient, difference, gathered
 from tests.support.backups import back_up, restore_from
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.versions import SavedRows
-from txstore.server.backups.hidden import write_rows
 
 LONG, HUGE = (random.Random(1).randbytes(size).hex() for size in (1_500, 10_000))  # they cannot be compressed
 DEFAULTS = {

@@ -12,14 +12,14 @@ from pathlib import Path
 import psutil
 from psycopg.conninfo import make_conninfo
 
+from monitoring.server.backups.archive import BackupError
+from monitoring.server.backups.dump import cluster_id
+from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from
 from tests.support.cluster import drop_everything
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import StoreError
-from txstore.server.backups.archive import BackupError
-from txstore.server.backups.dump import cluster_id
-from txstore.server.backups.targets import Target
 
 _PG_DUMP = ["pg_dump", "--schema-only", "--no-owner", "--no-acl"]
 # The store logs every table and has no storage parameters, and the tests replace PostgreSQL's schema public.

@@ -6,12 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from monitoring.server.backups.archive import Archive
 from tests.nodes.sql.differential import StoreClient
 from tests.nodes.sql.followed_table import ROWS, replayed, write
 from tests.support.backups import restore_from, start_log
 from tests.support.tiers import long
 from tests.support.waiting import eventually
-from txstore.server.backups.archive import Archive
 
 TABLE = "CREATE TABLE t (id INT PRIMARY KEY, n INT)"
 

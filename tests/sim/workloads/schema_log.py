@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from monitoring.server.moving.access import Access, access_change, source_change
 from nodes.sql.ddl import databases
 from tests.sim.checks.reference_model import require
 from tests.sim.scripting import run
@@ -20,7 +21,6 @@ from txstore.protocol import schema_log
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.protocol.roles import ADMIN
 from txstore.protocol.schema_log import LoggedStatement, SourceServer
-from txstore.server.moving.access import Access, access_change, source_change
 
 LOGGED = set(DDL) - {"truncate"}
 SOURCE = SourceServer("shop", 18, "mover", ((ADMIN, "postgres"),), (ADMIN,))

@@ -12,7 +12,7 @@ from txstore.__main__ import main
 
 def output_of(arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> str:
     monkeypatch.setattr(sys, "argv", ["txstore", *arguments])
-    monkeypatch.setattr("txstore.server.config.shared_settings.defaults", lambda data_dir, environment: {})
+    monkeypatch.setattr("txstore.config.shared_settings.defaults", lambda data_dir, environment: {})
     main()
     return capsys.readouterr().out
 

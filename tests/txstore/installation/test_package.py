@@ -82,9 +82,9 @@ for names in txstore._EXPORTS.values():
 package = pathlib.Path(txstore.__file__).parent
 for file in package.rglob("[a-z]*.py"):
     parts = file.relative_to(package).with_suffix("").parts
-    if parts[0] not in ("server", "settings", "celery"):
+    if parts[0] not in ("config", "server", "settings", "celery"):
         importlib.import_module(".".join(("txstore", *parts)))
-print(txstore.problem_response(txstore.Conflict("wounded").info).status_code, "txstore.server" in sys.modules)
+print(txstore.problem_response(txstore.Conflict("wounded").info).status_code, "txstore.config" in sys.modules)
 """
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY, SECRET, SECRETS, bundle
+from txstore.config.authority import RENEW_BEFORE, SERVER, Subject
 from txstore.protocol.credentials import CredentialRole, load_credential
 from txstore.protocol.tls import RECORD_OVERHEAD_BYTES, TlsSession
-from txstore.server.config.authority import RENEW_BEFORE, SERVER, Subject
 
 
 def connected(client: bytes = SECRET, node: bytes = SECRETS[CredentialRole.NODE]) -> tuple[TlsSession, TlsSession]:

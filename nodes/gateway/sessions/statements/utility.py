@@ -297,7 +297,7 @@ async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> 
 async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     """Passes a statement about roles to the SQL server, because roles are Django's users and groups.
 
-    txstore/server/pgwire/roles.py runs it there.
+    monitoring/server/pgwire/roles.py runs it there.
     """
     command = tokens.command
     if session.transactions.has_begun:

@@ -14,6 +14,8 @@ from typing import Any
 import psycopg
 
 from monitoring.pages.charts import format_bytes
+from monitoring.server.moving.access import mover_statement
+from monitoring.server.moving.record import Phase, Record, Summary, summaries
 from tests.e2e.moving.rehearsal import judge
 from tests.e2e.moving.rehearsal.judge import Switch
 from tests.e2e.moving.rehearsal.load import Load
@@ -24,8 +26,6 @@ from tests.support import logs
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.requests import Request
-from txstore.server.moving.access import mover_statement
-from txstore.server.moving.record import Phase, Record, Summary, summaries
 
 MAX_RSS_BYTES = 1 << 30
 MAX_LARGE_TRANSACTION_ROWS = 1_000_000

@@ -19,12 +19,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from psycopg import errors
 
+from monitoring.server.pgwire import startup as limits
 from nodes.pgwire.messages import framed, strings
 from tests.support.cluster import HOST, free_ports
 from tests.support.raw_protocol import SYNC, RawConnection, bind, describe, execute, parse, query, startup
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually
-from txstore.server.pgwire import startup as limits
 
 ROUNDS = int(os.environ.get("FUZZ_ROUNDS", 1_000))  # `make protocol-fuzz` sets more
 SAMPLES = [

@@ -10,6 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
+from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.undo import undo
@@ -17,7 +18,6 @@ from tests.support.waiting import eventually
 from txstore.errors import BadRequest
 from txstore.protocol.requests import PageRequest, Request, Statement
 from txstore.protocol.roles import FIRST_USER
-from txstore.server.backups.targets import Target
 
 Connection = psycopg.Connection[Any]
 IS_LOADING = "txstore_real_current_setting('txstore.acts_as_owner', true) = 'on'"

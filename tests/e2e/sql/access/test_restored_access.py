@@ -10,14 +10,14 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive, BackupError
+from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from, start_log
 from tests.support.cluster import running_cluster
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from txstore.client import Cluster
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive, BackupError
-from txstore.server.backups.targets import Target
 
 SHOP = """CREATE SCHEMA books; GRANT USAGE, CREATE ON SCHEMA books TO clerk;
     CREATE TABLE pay (id serial PRIMARY KEY, amount int, note text); INSERT INTO pay (amount) VALUES (9000);
@@ -41,7 +41,7 @@ REVOKED = """SELECT has_table_privilege('clerk', 'pay', 'SELECT WITH GRANT OPTIO
     has_schema_privilege('clerk', 'public', 'USAGE'), has_database_privilege('clerk', 'shop', 'TEMPORARY'),
     EXISTS (SELECT FROM pg_default_acl WHERE defaclacl::text LIKE '%clerk%')"""
 PAY = Target(table="pay", database="shop")
-TOKENS = "from knox.models import AuthToken; from txstore.server.state import follower; follower.catch_up()\n"
+TOKENS = "from knox.models import AuthToken; from monitoring.server.state import follower; follower.catch_up()\n"
 
 REGISTER = """from django.utils import timezone
 def register():
@@ -60,7 +60,7 @@ follower.change(restrict)"""
 # This restores the whole store, and kills itself in the transaction that publishes it, or right after that.
 KILLED_RESTORE = """import os, signal
 from django.core.management import call_command
-from txstore.server.backups.destination import Destination
+from monitoring.server.backups.destination import Destination
 def publish_and_die(self, work, publish=Destination.publish, kill=os.kill, how=(os.getpid(), signal.SIGKILL)):
     publish(self, lambda within: (work(within), {commits} or kill(*how)))
     kill(*how)

@@ -10,6 +10,8 @@ from typing import Any
 import psycopg
 import pytest
 
+from monitoring.server.backups import dump
+from monitoring.server.backups.archive import Archive
 from nodes.postgres.server.installation import installation
 from tests.support.backups import JOBS, restore_from
 from tests.support.cluster import ROOT
@@ -22,8 +24,6 @@ from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.protocol.roles import FIRST_USER, SET_ROLES, system_statement
-from txstore.server.backups import dump
-from txstore.server.backups.archive import Archive
 
 SCRIPT = Path(__file__).with_name("privileges.sql").read_text()
 DENIED = "42501"

@@ -20,14 +20,14 @@ from django.test import Client
 from django.utils import timezone
 
 from monitoring.models import MINUTE, KeyUsage
+from monitoring.server import store
+from monitoring.server.models import Operation
+from monitoring.server.pages import console, tables
+from monitoring.server.pgwire import admin_client
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
-from txstore.server import store
-from txstore.server.config.data_dir import DataDir
-from txstore.server.models import Operation
-from txstore.server.pages import console, tables
-from txstore.server.pgwire import admin_client
+from txstore.config.data_dir import DataDir
 
 pytestmark = pytest.mark.django_db
 SCHEMA = """CREATE TABLE owners (id INT PRIMARY KEY, email TEXT UNIQUE, city TEXT);

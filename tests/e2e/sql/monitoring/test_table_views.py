@@ -7,10 +7,10 @@ from typing import Any
 import psycopg
 import pytest
 
+from monitoring.server.pgwire.table_views import summed
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
 from txstore.protocol.workload import TableSize
-from txstore.server.pgwire.table_views import summed
 
 Connection = psycopg.Connection[Any]
 

@@ -13,6 +13,8 @@ import psycopg
 import pytest
 from psycopg import sql
 
+from monitoring.server.accounts import scram
+from monitoring.server.pgwire.users import MAX_CONNECTIONS
 from nodes.network.listener import raise_descriptor_limit
 from nodes.pgwire.messages import framed, strings
 from nodes.pgwire.settings import REPORTED
@@ -22,10 +24,8 @@ from tests.support.raw_protocol import startup
 from tests.support.sql_server import PASSWORD, SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.config.authority import SERVER, Subject, to_text
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
-from txstore.server.accounts import scram
-from txstore.server.config.authority import SERVER, Subject, to_text
-from txstore.server.pgwire.users import MAX_CONNECTIONS
 
 PASSWORDS = [
     "open\u200bsesame",  # the zero-width space becomes a space

@@ -7,10 +7,10 @@ import subprocess
 import psycopg
 import pytest
 
+from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from
 from tests.support.waiting import TIMEOUT_MS
 from txstore.protocol.requests import Request, Statement, StatementContext
-from txstore.server.backups.targets import Target
 
 SCHEMA = """CREATE SCHEMA ext; CREATE EXTENSION ltree SCHEMA ext;
     CREATE TABLE sound (id int PRIMARY KEY, path ext.ltree);

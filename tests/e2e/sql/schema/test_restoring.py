@@ -12,6 +12,11 @@ from typing import Any
 import psycopg
 import pytest
 
+from monitoring.server.backups import hidden, renaming
+from monitoring.server.backups.archive import BackupError, Segment
+from monitoring.server.backups.jobs import ParallelJobs
+from monitoring.server.backups.targets import Target
+from monitoring.server.backups.transactions import _commits
 from nodes.postgres.server.installation import installation
 from tests.support.backups import back_up, restore_from
 from tests.support.cluster import drop_everything
@@ -19,16 +24,11 @@ from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
+from txstore.config.data_dir import DataDir
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol import restoring
 from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.protocol.roles import FIRST_USER
-from txstore.server.backups import hidden, renaming
-from txstore.server.backups.archive import BackupError, Segment
-from txstore.server.backups.jobs import ParallelJobs
-from txstore.server.backups.targets import Target
-from txstore.server.backups.transactions import _commits
-from txstore.server.config.data_dir import DataDir
 
 Connection = psycopg.Connection[Any]
 # `twice` fails while the role `restoring` exists, which shows whether a restore runs it.
@@ -54,9 +54,9 @@ SHOP = """CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
     INSERT INTO customers VALUES (1), (2); INSERT INTO orders (customer) VALUES (1), (2);
     INSERT INTO lines VALUES (1)"""
 CERTIFICATES = """from datetime import UTC, datetime
-from txstore.server import store
-from txstore.server.backups import logins
-from txstore.server.operations import credentials
+from monitoring.server import store
+from monitoring.server.backups import logins
+from monitoring.server.operations import credentials
 issued = credentials.of_this_host()[0]._replace(role="application", expires=datetime(2200, 1, 1, tzinfo=UTC))
 records = [issued._replace(serial=f"{number}a", name=f"app{number}") for number in (1, 2)]
 """
@@ -70,9 +70,9 @@ KILLED_RESTORE = """import os, signal, sys
 from pathlib import Path
 from tests.support.backups import restore_from
 from txstore.client import Cluster
-from txstore.server.backups import destination, hidden
-from txstore.server.backups.archive import Archive
-from txstore.server.backups.targets import Target
+from monitoring.server.backups import destination, hidden
+from monitoring.server.backups.archive import Archive
+from monitoring.server.backups.targets import Target
 addresses, secret, archive, table = sys.argv[1:]
 publish = destination.Destination.publish
 def die_before_the_commit(self, work):

@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from monitoring.server.backups.archive import Archive, BackupError
 from tests.nodes.sql import reloading
 from tests.nodes.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference
 from tests.nodes.sql.fuzz.feeds import FeedCopy
@@ -26,7 +27,6 @@ from tests.nodes.sql.fuzz.values import TYPES
 from tests.nodes.sql.fuzz.writes import Contents, WriteGenerator
 from tests.support.backups import restore_from, start_log
 from txstore.errors import StoreError
-from txstore.server.backups.archive import Archive, BackupError
 
 STATEMENTS = 150  # in each round, without those that set it up or check it
 MAX_ROWS = 3_000  # a larger result is not compared

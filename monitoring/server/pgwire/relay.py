@@ -1,0 +1,162 @@
+"""Passes bytes between one client and its session in a node, without reading them.
+
+It stops reading from the client once WINDOW_BYTES are under way that the node has not acknowledged as `taken`
+(txstore/protocol/relay.py). It acknowledges the node's output only while the client keeps up with it. So a slow client
+or a slow session holds up only itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any, Protocol
+
+from monitoring.server.pgwire.channel import FrontendChannel
+from nodes.pgwire import messages
+from nodes.pgwire.errors import ClientDisconnected, FatalError, error_fields
+from txstore.errors import OutcomeUnknown
+from txstore.protocol import relay
+from txstore.protocol.handshake import Introduction
+from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Input, Output, Phase
+
+_CLOSED = Phase.CLOSED
+
+
+class NodeLink(Protocol):
+    """The link to a session's node, as the users of a relay see it. `Link` in links.py implements it."""
+
+    relays: dict[int, Relay]
+    node: Introduction
+
+    def send(self, item: relay.ToNode, size: int = 0) -> None: ...
+
+    def list_sessions(self) -> asyncio.Future[dict[int, relay.SessionState]]: ...
+
+
+class Relay(asyncio.Protocol):
+    """Stands for one session in the SQL server, and forwards the bytes of its client in both directions.
+
+    It sends `request` to the node, and takes over the connection of `channel` when the node has answered. The future
+    `is_answered` then becomes True. It becomes False if the link fails before, and another node may be tried.
+    """
+
+    def __init__(self, link: NodeLink, channel: FrontendChannel, request: relay.Open, session_version: str) -> None:
+        self.link = link
+        self.session_version = session_version  # see revocation.py
+        self.pid = request.pid
+        self.account = request.account
+        self.database = request.database
+        self.address = channel.address
+        self.port = 0  # of the client, once this has its connection
+        self.is_encrypted = channel.is_encrypted
+        self.connected_at = time.monotonic()
+        self.connected_ms = round(time.time() * 1_000)
+        self.is_answered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.channel = channel
+        self._transport: Any = None
+        self._last = Output(self.pid, b"", 0, Phase.BUSY)  # the node's latest output, without its data
+        # These count bytes since the session began.
+        self._input_count = 0
+        self._output_count = 0
+        self._output_taken = 0
+        self._is_reading = True
+        self._is_full = False  # the client reads too slowly, so output is not acknowledged
+        link.relays[self.pid] = self
+        link.send(request)
+
+    def cancel(self) -> None:
+        """Cancels the session's running statement."""
+        self.link.send(relay.Cancel(self.pid))
+
+    def terminate(self, reason: str = relay.ADMIN_COMMAND) -> None:
+        """Asks the node to end the session with a fatal error."""
+        self.link.send(relay.Terminate(self.pid, reason))
+
+    def close(self) -> None:
+        """Ends the session, and the connection if it has taken that over."""
+        if self.link.relays.pop(self.pid, None) is not None:
+            self.link.send(relay.Disconnect(self.pid))
+        if self._transport is not None:
+            self._transport.abort()
+        elif not self.is_answered.done():
+            self.is_answered.set_result(False)
+
+    # -- events of the link
+
+    def on_output(self, output: Output) -> None:
+        """Writes the session's bytes to the client, and keeps both windows moving."""
+        if self._transport is None and not self._take_over():
+            return
+        self._last = output
+        if output.data and not self._transport.is_closing():
+            self._transport.write(output.data)
+            self._output_count += len(output.data)
+            output.data = b""
+        if output.phase is _CLOSED:
+            self.close()
+            return
+        if self._output_count - self._output_taken >= ACKNOWLEDGE_BYTES and not self._is_full:
+            self.data_received(b"")  # an empty input carries the acknowledgement
+        if not self._is_reading and self._input_count - output.taken < WINDOW_BYTES:
+            self._is_reading = True
+            if not self._transport.is_closing():
+                self._transport.resume_reading()
+
+    def _take_over(self) -> bool:
+        """Takes the client's connection from the channel. Returns False if the client has gone."""
+        if not self.is_answered.done():
+            self.is_answered.set_result(True)
+        try:
+            self.channel.hand_over(self)
+        except ClientDisconnected:
+            self.close()
+            return False
+        return True
+
+    def on_link_lost(self, reason: str, has_all_items: bool) -> None:
+        """Tells the client what is known about its transaction, and closes the connection.
+
+        The error names the transaction that the node has last announced, so that the client can look up its outcome.
+        But unless the link `has_all_items` that the node has sent, the announcement of a retry may be lost. The id is
+        then given only if the node has marked it as the last attempt.
+        """
+        last = self._last
+        if last.phase is Phase.IDLE and last.taken == self._input_count:  # all messages had their answers
+            message = f"terminating connection because {reason}; an open transaction is rolled back"
+            fields = FatalError(message, "57P01", "Connect again.").fields
+        else:
+            txn = last.txn if has_all_items or last.is_last_attempt else ""
+            message = f"terminating connection because {reason}; the outcome of its last statement is unknown"
+            fields = FatalError(message, hint="Connect again, and look at the data before you repeat a write.").fields
+            fields |= error_fields(OutcomeUnknown(message, transaction=txn)) | {"S": "FATAL", "V": "FATAL"}
+            if txn:
+                fields["D"] += " It tells nothing about later transactions of the same query or pipeline."
+        # In the middle of another message, the client could not read the error.
+        if self._transport is not None and last.phase is not Phase.WITHIN_MESSAGE and not self._transport.is_closing():
+            self._transport.write(messages.error_response(fields))
+        self.close()
+
+    # -- events of the loop
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self.port = (transport.get_extra_info("peername") or ("", 0))[1]
+
+    def data_received(self, data: bytes) -> None:
+        if not self._is_full:
+            self._output_taken = self._output_count
+        self._input_count += len(data)
+        self.link.send(Input(self.pid, data, self._output_taken), len(data))
+        if self._is_reading and self._input_count - self._last.taken >= WINDOW_BYTES:
+            self._is_reading = False
+            self._transport.pause_reading()
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self.data_received(b"")
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.close()
