@@ -102,3 +102,10 @@ def test_no_interpreted_class_of_a_node_inherits_from_a_compiled_one(monkeypatch
 
     interpreted = set(Path("nodes").rglob("*.py")).difference(_modules())
     assert violations(check, sorted(lint.ROOT / each for each in interpreted)) == []
+
+
+def test_make_test_touches_each_subject_of_the_tests_with_real_processes():
+    """Only `admin/` is left to `make test-system`, because all its tests need Chromium."""
+    files = list((lint.ROOT / "tests/e2e").rglob("test_*.py"))
+    touched = {path.parent for path in files if "pytest.mark.smoke" in path.read_text()}
+    assert {path.parent for path in files} - touched == {lint.ROOT / "tests/e2e/admin"}

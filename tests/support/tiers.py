@@ -20,22 +20,26 @@ from nodes.workers.priority import KEEP_PRIORITY, ProcessHandle
 from tests.support.timeouts import use_long_timeouts
 
 FIXED_SEED = 0
-# Two workers get these folders, and the third gets all others. The three take about equally long in `make test`.
+# Two workers get these folders, and the third gets all others. The three take about equally long in each tier.
 FOLDERS_OF_WORKERS = (
     (
         "tests/e2e/sql/",
-        "tests/monitoring/server/api/",
-        "tests/e2e/databases/",
-        "tests/e2e/deployment/",
         "tests/e2e/hosts/",
         "tests/e2e/transactions/",
+        "tests/monitoring/",
+        "tests/nodes/network/",
+        "tests/nodes/postgres/",
+        "tests/nodes/storage/",
+        "tests/nodes/workers/",
+        "tests/releases/",
+        "tests/txstore/",
     ),
     (
         "tests/nodes/sql/",
-        "tests/nodes/postgres/",
-        "tests/txstore/client/",
         "tests/e2e/admin/",
         "tests/e2e/data/",
+        "tests/e2e/databases/",
+        "tests/e2e/deployment/",
         "tests/e2e/faults/",
         "tests/e2e/monitoring/",
         "tests/e2e/rest/",
@@ -52,7 +56,7 @@ def long(*values: Any, id: str | None = None) -> Any:
 
 
 def sampled(values: Iterable[Any], every: int) -> list[Any]:
-    """Keeps the first of each `every` values of one parameter in `make test`, and moves the others to the long tier."""
+    """Keeps the first of each `every` values of one parameter in the short tier, and moves the others to the long tier."""
     return [long(value) if index % every else value for index, value in enumerate(values)]
 
 
@@ -86,6 +90,8 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None]:
     """Adds the implied markers before `-m` selects the tests, and sorts them after pytest-django has."""
     for item in items:
+        if item.nodeid.startswith("tests/e2e/"):
+            item.add_marker("e2e")
         if item.get_closest_marker("alone"):
             item.add_marker("long")
             item.add_marker(pytest.mark.xdist_group("alone"))  # with `--dist loadgroup`, one worker begins with them

@@ -1,4 +1,4 @@
-"""Lengthens the timeouts after which the product works around a silent process, for the real clusters of `make test`.
+"""Lengthens the timeouts after which the product works around a silent process, for the real clusters of short tests.
 
 A busy machine stalls a process for a second or two. The product then rightly answers with an error such as ResultsLost,
 which the test does not expect. The long tests keep the product's values, and the client's tests cover them.
@@ -35,7 +35,7 @@ def scaled(timeout: Any) -> Any:
 
 
 def load_pause_s() -> float:
-    """In `make test`, a background load leaves the CPU to what the test waits for. The long tests get the full load."""
+    """In a short test, a background load leaves the CPU to what the test waits for. The long tests get the full load."""
     return 0.1 if are_long() else 0.0
 
 

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import subprocess
 
+import pytest
 import yaml
 
 from tests.support.cluster import ROOT
+
+pytestmark = pytest.mark.smoke
+
 
 COMPOSE = yaml.safe_load((ROOT / "docker/compose.yaml").read_text())
 SERVICES = COMPOSE["services"]

@@ -27,6 +27,9 @@ from txstore.errors import BadRequest, LockLost, OutcomeUnknown, Unavailable
 from txstore.mapreduce import table, tasks
 from txstore.protocol import library_sql
 
+pytestmark = pytest.mark.smoke
+
+
 NUMBERS = range(200)
 
 

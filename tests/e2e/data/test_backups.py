@@ -291,6 +291,7 @@ def test_all_databases_are_restored_or_one_that_was_dropped(
     assert sold.execute("INSERT INTO s.again (v) VALUES ('c') RETURNING id").rows[0][0] > 1
 
 
+@pytest.mark.smoke
 def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
     source: Cluster, target: Cluster, archive: Archive, command: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -392,6 +393,7 @@ def test_any_damage_is_refused_before_anything_changes(
     assert restore_from(source, archive).rows == 3
 
 
+@pytest.mark.smoke
 def test_the_command_saves_what_a_restore_brings_back(
     source: Cluster, archive: Archive, command, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster, aio
 from txstore.config.data_dir import DataDir
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture
 def docs_cluster(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, settings: Any) -> Iterator[LocalCluster]:

@@ -78,6 +78,7 @@ def rows_at(cluster: Cluster, table: str, ts: int) -> dict[int, Any]:
     return {id: {"id": id, "n": n} for id, n in cluster.stream(f"SELECT id, n FROM {table}", as_of=ts)}
 
 
+@pytest.mark.smoke
 def test_the_examples_of_the_guide_run(server: SqlServer, cluster: Cluster) -> None:
     names = run_python_examples(DOCS / "how-to/feeds.md")
     names["cluster"].close()

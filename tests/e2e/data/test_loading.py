@@ -127,6 +127,7 @@ def parquet(**columns: Any) -> bytes:
 # -- values
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("format", FORMATS)
 def test_values_of_every_type_and_duplicate_rows_survive_a_round_trip(client: Cluster, format: str) -> None:
     copy = table(client, f"({COLUMNS})")

@@ -62,6 +62,7 @@ def wait_for_claims(cluster: Cluster, name: str, count: int) -> None:
     eventually(lambda: len(cluster.locks(name)) == count)
 
 
+@pytest.mark.smoke
 def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> None:
     run_python_examples(DOCS / "how-to/locks.md")["cluster"].close()
     with server.connect() as connection:

@@ -17,6 +17,9 @@ from tests.support.logs import log_errors
 from txstore.client import Cluster, aio
 from txstore.errors import BadRequest, NotFound, NotSupported, TooLarge
 
+pytestmark = pytest.mark.smoke
+
+
 TABLES = (
     "orders (id INT PRIMARY KEY, customer INT, total NUMERIC, weight FLOAT8, note TEXT, tag BYTEA, paid BOOLEAN)",
     "lines (order_id INT, product TEXT, pieces INT NOT NULL, PRIMARY KEY (order_id, product)) SHARD BY (order_id)",

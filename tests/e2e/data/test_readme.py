@@ -5,9 +5,14 @@ from __future__ import annotations
 import re
 import subprocess
 
+import pytest
+
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import examples
 from tests.support.sql_server import SqlServer
+
+pytestmark = pytest.mark.smoke
+
 
 KILL = "kill -9 $(cat var/nodes/n1/pid)\n"
 

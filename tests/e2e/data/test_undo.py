@@ -83,6 +83,7 @@ def conflicts_of(client: Cluster, transaction: str) -> list[str]:
     return [conflict for table in preview(client, transaction).tables for conflict in table.conflicts]
 
 
+@pytest.mark.smoke
 def test_the_command_shows_asks_undoes_once_and_logs(
     local_cluster: LocalCluster, ledger: Cluster, web: WebServer
 ) -> None:

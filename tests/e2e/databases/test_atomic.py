@@ -40,6 +40,7 @@ def testbed(local_cluster: LocalCluster) -> Iterator[AtomicTestbed]:
         yield testbed
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("with_store", "steps", "first"), [(True, STEPS[1::3], 40), long(False, STEPS, 1), long(True, STEPS, 20)]
 )

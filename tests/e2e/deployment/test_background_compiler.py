@@ -17,6 +17,9 @@ from monitoring.server.launcher import compiler
 from nodes import compiled
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
+
 SUPERVISOR = """
 import os, sys, pathlib
 from monitoring.server.launcher import compiler, supervisor

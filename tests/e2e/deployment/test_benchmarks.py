@@ -15,6 +15,8 @@ from benchmarks import loadgen, machine, pairs, postgres, report
 from benchmarks.__main__ import METRICS, SUBJECTS
 from tests.support.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.smoke
+
 
 def points(subject: str, rates: dict[int, list[float]]) -> list[dict[str, object]]:
     return [

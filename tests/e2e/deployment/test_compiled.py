@@ -17,6 +17,9 @@ from nodes.compile import MYPY_OPTIONS, _modules
 from nodes.core.raft import replica
 from tests.support.lint import ROOT
 
+pytestmark = pytest.mark.smoke
+
+
 INTERPRETED = {"TXSTORE_INTERPRETED": "1"}
 PRINT_PATH = "from nodes.core.raft import replica; print(replica.__file__)"
 CORES = ["tests/nodes/core", "tests/nodes/core/contract", "tests/txstore/protocol"]

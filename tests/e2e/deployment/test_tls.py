@@ -23,6 +23,8 @@ from tests.support.web import WebServer
 from txstore.config import tls
 from txstore.config.data_dir import DataDir
 
+pytestmark = pytest.mark.smoke
+
 
 class HttpsServer(WebServer):
     @property

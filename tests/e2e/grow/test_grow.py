@@ -14,6 +14,8 @@ from monitoring.checks.states import HealthState
 from tests.support.cluster import ROOT, running_cluster
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
 
 def test_a_shard_splits_and_a_joining_node_takes_one_half(tmp_path: Path) -> None:
     def rows_by_shard() -> dict[str, int]:

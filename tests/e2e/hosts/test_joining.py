@@ -122,6 +122,7 @@ def test_each_node_of_a_host_has_its_own_ports_and_the_same_locality(empty: Data
     assert registry.predecessors(status, Host(4, "db2", replaces=3), [host]) == [2, 3]
 
 
+@pytest.mark.smoke
 @pytest.mark.django_db  # for the audit log
 def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir, settings) -> None:
     settings.DATA_DIR = first.data_dir

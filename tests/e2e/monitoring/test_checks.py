@@ -1,7 +1,7 @@
 """Tests the health checks under `up`, with the folder broker and with Redis.
 
 The tests kill a node, kill or stop the worker, and change an interval. They read the results over REST and from the
-database. In `make test`, the other tests of `up` have the folder broker.
+database. The other short tests of `up` have the folder broker.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ from tests.support.waiting import TIMEOUT_MS
 from txstore.errors import BadRequest, NotFound, SnapshotTooOld, Unavailable
 from txstore.protocol.visibility import Visibility
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.smoke, pytest.mark.django_db]
 PAGE = "/admin/monitoring/invariant/"
 
 

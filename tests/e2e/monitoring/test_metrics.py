@@ -10,6 +10,8 @@ from tests.support.rest import http_client
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.mark.system
 def test_prometheus_accepts_the_metrics(web: WebServer) -> None:

@@ -26,6 +26,9 @@ from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.protocol import ids
 
+pytestmark = pytest.mark.smoke
+
+
 POST = f"POST {PATH}"
 ECHO_QUERY = {"database": "billing", "sql": "SELECT current_query(); -- of the caller"}
 (FROM, SOURCE), (TO, TARGET), *_ = ((f"s{shard}", account) for shard, account in bank.counter_ids(6).items())

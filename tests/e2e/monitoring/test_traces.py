@@ -16,6 +16,8 @@ from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotFound
 from txstore.protocol import ids
 from txstore.protocol.requests import Trace, TraceStep
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:

@@ -18,6 +18,8 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden, TransactionAborted
 from txstore.protocol.workload import RequestState, StatisticsPeriod, TxnSearch
 
+pytestmark = pytest.mark.smoke
+
 
 def make_table(client: Cluster, name: str, rows: int = 20) -> str:
     """Returns the statement that changes one row."""

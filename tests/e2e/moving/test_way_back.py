@@ -147,6 +147,7 @@ def random_transaction(rng: random.Random) -> list[str]:
     )
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("count", [20, pytest.param(400, marks=pytest.mark.long)])
 def test_the_source_gets_each_commit_once_and_fires_no_trigger(twins: Twins, seed: int, count: int) -> None:
     rng = random.Random(seed)

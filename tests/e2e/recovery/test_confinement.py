@@ -20,6 +20,9 @@ from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.node_processes import directory_of
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
+
 needs_landlock = pytest.mark.system
 
 # Stands for machine code that the superuser has loaded. It prints what was allowed.

@@ -11,6 +11,8 @@ from tests.e2e.faults.failover import Failover
 from tests.e2e.faults.failover_clients import FailoverTarget
 from tests.e2e.faults.failover_report import KILL, STOP, FailoverRound, SteadyState
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Failover]:

@@ -25,6 +25,9 @@ from txstore.atomic.databases import IDENTITY
 from txstore.config.data_dir import DataDir
 from txstore.errors import Unavailable
 
+pytestmark = pytest.mark.smoke
+
+
 SHARDS = 3
 DIES_AT_A_STEP = """
 import itertools, os, runpy, sys

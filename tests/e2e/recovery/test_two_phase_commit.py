@@ -5,11 +5,15 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from tests.support import bank
 from tests.support.cluster import NO_REBALANCING, begin_in, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.protocol.requests import TxnFilter, TxnState
+
+pytestmark = pytest.mark.smoke
 
 
 def prepared_shards(client: Cluster) -> set[str]:

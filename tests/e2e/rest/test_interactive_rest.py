@@ -13,6 +13,8 @@ from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.protocol import ids
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture(scope="module")
 def bank(local_cluster: LocalCluster) -> Iterator[Cluster]:

@@ -18,6 +18,9 @@ from tests.support.web import WebServer
 from txstore.protocol import ids
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
+pytestmark = pytest.mark.smoke
+
+
 ACCOUNTS = 12
 BALANCE = 100
 TOTAL = ACCOUNTS * BALANCE

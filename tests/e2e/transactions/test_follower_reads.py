@@ -15,6 +15,9 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, Unavailable
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.smoke
+
+
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM near ORDER BY id"
 

@@ -14,6 +14,9 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol import ids
 
+pytestmark = pytest.mark.smoke
+
+
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM past ORDER BY id"
 LIFETIME_S = 2.0  # a table exists this long before it is dropped, because a slow machine may need a second per request

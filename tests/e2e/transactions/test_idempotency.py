@@ -36,6 +36,9 @@ from txstore.protocol.messages import (
 )
 from txstore.protocol.requests import Reply, Request, Statement, TxnState
 
+pytestmark = pytest.mark.smoke
+
+
 RACES = 20
 INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
 

@@ -26,6 +26,9 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 
+pytestmark = pytest.mark.smoke
+
+
 IDLE_MS = 3_000
 
 

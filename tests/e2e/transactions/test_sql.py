@@ -16,6 +16,9 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed
 
+pytestmark = pytest.mark.smoke
+
+
 ROUNDS = 5
 KEYS = range(1, 41)
 

@@ -19,6 +19,9 @@ from txstore.errors import ConstraintViolation, TransactionAborted
 from txstore.protocol import ids
 from txstore.transactions import current_transaction, on_commit, transactional
 
+pytestmark = pytest.mark.smoke
+
+
 clients: list[Cluster] = []
 
 

@@ -25,6 +25,9 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.protocol.roles import FIRST_USER, SET_ROLES, system_statement
 
+pytestmark = pytest.mark.smoke
+
+
 SCRIPT = Path(__file__).with_name("privileges.sql").read_text()
 DENIED = "42501"
 

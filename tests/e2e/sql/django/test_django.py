@@ -71,6 +71,7 @@ def test_django_migrates_inspects_and_dumps(server: SqlServer, connection) -> No
     assert '"codename": "add_line"' in run(*manage, "dumpdata", "auth.permission")
 
 
+@pytest.mark.smoke
 def test_the_orm_passes_the_tests_of_the_shop(server: SqlServer) -> None:
     assert "Ran 10 tests" in run(server, "shop", sys.executable, "-m", "django", "test", CASES, "--noinput")
 

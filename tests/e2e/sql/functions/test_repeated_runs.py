@@ -25,6 +25,7 @@ def trying(name: str, statement: str, options: str = "") -> str:
     return function(f"{name}(n int) RETURNS bool", body, options)
 
 
+@pytest.mark.smoke
 def test_lock_table_locks_in_code_and_outside(server, database):
     guarded = "BEGIN IF NOT EXISTS (SELECT FROM till WHERE id = 1) THEN LOCK till; END IF; END"
     script = f"""

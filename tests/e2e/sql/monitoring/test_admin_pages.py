@@ -29,7 +29,7 @@ from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.config.data_dir import DataDir
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.smoke, pytest.mark.django_db]
 SCHEMA = """CREATE TABLE owners (id INT PRIMARY KEY, email TEXT UNIQUE, city TEXT);
     CREATE TABLE pets (id INT PRIMARY KEY, owner INT REFERENCES owners); CREATE INDEX by_owner ON pets (owner)"""
 # The nodes know users by their ids. So this process and the servers give these the same ones, after the admin's.

@@ -13,6 +13,9 @@ from tests.support.cluster import HOST, free_ports
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.smoke
+
+
 Connection = psycopg.Connection[Any]
 
 # This is the usual query for blocked sessions, which joins each awaited lock with the granted one.

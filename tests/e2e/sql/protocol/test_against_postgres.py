@@ -17,6 +17,9 @@ from tests.support.sql_server import SqlServer
 from tests.support.tiers import sampled
 from tests.support.waiting import TIMEOUT_S
 
+pytestmark = pytest.mark.smoke
+
+
 ConnectionPair = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
 
 TABLES = """CREATE DOMAIN code AS varchar(3); CREATE TABLE t (id int PRIMARY KEY, v text);

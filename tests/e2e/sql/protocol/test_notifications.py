@@ -16,6 +16,9 @@ from tests.support.raw_protocol import FLUSH
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import TIMEOUT_S, eventually
 
+pytestmark = pytest.mark.smoke
+
+
 Connection = psycopg.Connection[Any]
 
 # The first letter chooses the session. Both begin with LISTEN a.

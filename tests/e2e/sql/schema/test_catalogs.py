@@ -10,6 +10,9 @@ from psycopg.types.composite import CompositeInfo, register_composite
 
 from tests.support.sql_server import SqlServer
 
+pytestmark = pytest.mark.smoke
+
+
 Connection = psycopg.Connection[Any]
 
 

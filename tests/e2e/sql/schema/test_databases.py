@@ -11,6 +11,9 @@ from psycopg import errors
 from tests.e2e.sql.sessions import differences
 from tests.support.sql_server import PASSWORD, SqlServer
 
+pytestmark = pytest.mark.smoke
+
+
 PATHS = """
 CREATE SCHEMA a; CREATE SCHEMA "B-1"; CREATE TABLE items (id int PRIMARY KEY, v text)
 INSERT INTO items VALUES (1, 'public')

@@ -14,6 +14,9 @@ from tests.e2e.sql.sessions import differences
 from tests.support.cluster import running_cluster
 from tests.support.sql_server import SqlServer
 
+pytestmark = pytest.mark.smoke
+
+
 THRESHOLDS = """
 CREATE EXTENSION pg_trgm
 SELECT 'word' % 'words', show_limit()

@@ -21,6 +21,9 @@ from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.protocol.ids import from_text, node_of
 
+pytestmark = pytest.mark.smoke
+
+
 Connection = psycopg.Connection[Any]
 
 COLUMNS = "SELECT attname FROM pg_attribute WHERE attrelid = %s::oid AND attnum > 0 ORDER BY attnum"

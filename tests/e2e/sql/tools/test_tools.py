@@ -62,6 +62,7 @@ def run(program: str, *arguments: str, env: dict[str, str] | None = None, stdin:
     return result.stdout
 
 
+@pytest.mark.smoke
 def test_psql_describes_a_table(server: SqlServer) -> None:
     script = "CREATE TABLE a (id int PRIMARY KEY); CREATE TABLE b (a int REFERENCES a, t text);\n\\d b\n\\dt\n"
     output = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=script)
@@ -79,6 +80,7 @@ def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServe
     assert "worker" not in output
 
 
+@pytest.mark.smoke
 def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     *blocks, _ = examples(ROOT / "docs" / "how-to/connecting.md", "sql")  # the next test runs the one on databases
     script = "".join(code for code, _ in blocks)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.e2e.sql.sessions import differences
+
+pytestmark = pytest.mark.smoke
 
 
 def test_read_committed_is_the_default_and_locks_only_its_rows(server, database):

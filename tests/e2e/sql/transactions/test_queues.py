@@ -13,6 +13,9 @@ import pytest
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.smoke
+
+
 Connection = psycopg.Connection[Any]
 
 SCHEMA = """CREATE TABLE queues (id int PRIMARY KEY, is_open bool);

@@ -12,6 +12,9 @@ import pytest
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long, sampled
 
+pytestmark = pytest.mark.smoke
+
+
 ZONES = ["'Europe/Berlin'", "'america/st_johns'", "'Australia/Lord_Howe'", "-3.5", "2", "'GMT+02:00'", "'UTC'"]
 # Berlin's clocks skip the second of these times, and repeat the fourth.
 TIMES = [
