@@ -1,6 +1,6 @@
 """Installs the programs that tests run, from conda-forge into the virtual environment.
 
-`python -m tests.support.programs` installs those that need no root. With `--pin`, it renews their pins and PostgreSQL's.
+`python -m tests.support.programs` installs them. With `--pin`, it renews their pins and PostgreSQL's.
 """
 
 from __future__ import annotations

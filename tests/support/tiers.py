@@ -56,7 +56,7 @@ def long(*values: Any, id: str | None = None) -> Any:
 
 
 def sampled(values: Iterable[Any], every: int) -> list[Any]:
-    """Keeps the first of each `every` values of one parameter in the short tier, and moves the others to the long tier."""
+    """Keeps the first of each `every` values of one parameter short, and moves the others to the long tier."""
     return [long(value) if index % every else value for index, value in enumerate(values)]
 
 

@@ -35,7 +35,7 @@ def scaled(timeout: Any) -> Any:
 
 
 def load_pause_s() -> float:
-    """In a short test, a background load leaves the CPU to what the test waits for. The long tests get the full load."""
+    """In a short test, a background load leaves the CPU to what the test waits for. Long tests get the full load."""
     return 0.1 if are_long() else 0.0
 
 
