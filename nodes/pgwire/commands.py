@@ -8,17 +8,19 @@ a worker process (`SqlSession.split`). The limits below keep one query from hold
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from sys import getsizeof
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from nodes.grammar import Syntax, by_keywords, syntax_of
+from nodes.lru import LruCache
 from nodes.pgwire.errors import sql_error
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import CommandKind
+from txstore.protocol.comments import uncommented, without_comments
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
@@ -27,7 +29,8 @@ MAX_PARAMETERS = 32_000
 MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call of a session function
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
-CACHED_TEXTS = 2_000
+CACHED_CASTS = 500
+CACHED_BYTES = 32 << 20  # the memory of the cached commands
 CACHED_CHARACTERS = 10_000  # a longer text is not cached
 # For one query, the event loop takes at most this many commands and tokens from a worker.
 MAX_COMMANDS = 50_000
@@ -150,7 +153,7 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return error
 
 
-_cached_casts = lru_cache(maxsize=CACHED_TEXTS // 4)(SqlCommand._add_casts)
+_cached_casts = lru_cache(maxsize=CACHED_CASTS)(SqlCommand._add_casts)
 
 
 class NeedsParser(Exception):
@@ -172,25 +175,26 @@ def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
         raise TooLarge(
             f"the utility statements of a query have at most {MAX_QUERY_TOKENS} tokens: send them in several"
         )
-    if commands and commands[0].start and (comment := text[: commands[0].start].lstrip()):
-        return (commands[0].replace(leading_comment=comment[:MAX_COMMENT_CHARACTERS]), *commands[1:])
-    return commands
+    return _with_leading_comment(commands, text)
 
 
 def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
     """Returns what `split` would return, or None if the cache has neither the text nor its shape.
 
-    The *shape* of a text is the text without its literals, so `… WHERE id = 1` and `… WHERE id = 2` have the same. Each
-    `user` has entries of their own, so that no user's text decides how that of another is read.
+    The *shape* of a text is the text without its literals, so `… WHERE id = 1` and `… WHERE id = 2` have the same. The
+    cache ignores comments. Each `user` has entries of their own, so that no user's text decides how that of another is
+    read.
     """
     if len(text) > CACHED_CHARACTERS:
         return None
-    if (commands := _by_text.get((user, text))) is not None:
-        return commands
-    if (same_shape := _by_shape.get((user, split_literals(text)[0]))) is None:
+    bare = without_comments(text)
+    if (same_text := _cache.get((user, bare))) is not None:
+        return _with_comments(same_text.commands, text, bare)
+    if (same_shape := _cache.get((user, split_literals(bare)[0]))) is None:
         return None
-    command, trailing = same_shape
-    return (msgspec.structs.replace(command, sql=text[command.start : len(text) - trailing]),)
+    (command,) = same_shape.commands
+    sql = bare[command.start : len(bare) - same_shape.trailing]
+    return _with_comments((msgspec.structs.replace(command, sql=sql),), text, bare)
 
 
 def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
@@ -200,19 +204,18 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     shape, if other literals would change only its `sql`. That excludes DDL, malformed statements, and commands that
     keep tokens or placeholders, whose positions would move.
     """
-    if len(text) > CACHED_CHARACTERS:
+    token_count = sum([2 + len(command.tokens) + len(command.placeholders) for command in commands])
+    if len(text) > CACHED_CHARACTERS or token_count >= SHORT_TOKENS or any(map(_names_savepoint, commands)):
         return
-    shape = split_literals(text)[0]
-    if len(_by_text) + len(_by_shape) >= CACHED_TEXTS:
-        _by_text.clear()
-        _by_shape.clear()
-    if len(shape) + sum([2 + len(parsed.tokens + parsed.placeholders) for parsed in commands]) >= SHORT_TOKENS:
-        return
-    _by_text[user, text] = commands
+    bare = without_comments(text)
+    if len(bare) < len(text):
+        commands = _moved(commands, bare, uncommented(text).new_offset)
+    shape = split_literals(bare)[0]
+    _cache.put((user, bare), _Cached(commands, 0), 2 * getsizeof(bare) + TOKEN_BYTES * token_count)
     if len(commands) != 1:
         return
     command = commands[0]
-    trailing = len(text) - command.start - len(command.sql)
+    trailing = len(bare) - command.start - len(command.sql)
     # `cached` cuts the command out of a new text at the same distances from its ends. That is right only if no literal
     # lies outside the command.
     has_all_literals = command.start <= len(shape[0]) and trailing <= len(shape[-1])
@@ -221,12 +224,56 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
         and command.kind != CommandKind.DDL
         and not (command.tokens or command.placeholders or command.is_malformed)
     ):
-        _by_shape[user, shape] = command, trailing
+        size = sum(map(getsizeof, shape)) + TOKEN_BYTES * token_count
+        _cache.put((user, shape), _Cached((command.replace(sql=""),), trailing), size)
 
 
-# Both keys begin with the user. A shape maps to its command, and to the number of characters that follow the command.
-_by_text: dict[tuple[int, str], tuple[SqlCommand, ...]] = {}
-_by_shape: dict[tuple[int, tuple[str, ...]], tuple[SqlCommand, int]] = {}
+def _names_savepoint(command: SqlCommand) -> bool:
+    """Returns whether this is SAVEPOINT, RELEASE or ROLLBACK TO. Django never uses such a name twice."""
+    words = [token.text for token in command.tokens[:3]]
+    return words[:1] in (["savepoint"], ["release"]) or (words[:1] == ["rollback"] and "to" in words)
+
+
+def _with_comments(commands: tuple[SqlCommand, ...], text: str, bare: str) -> tuple[SqlCommand, ...]:
+    """Turns the commands of the text `bare` into those of `text`, which may also have comments."""
+    return commands if len(bare) == len(text) else _moved(commands, text, uncommented(text).original_offset)
+
+
+def _moved(commands: tuple[SqlCommand, ...], text: str, offset_of: Callable[[int], int]) -> tuple[SqlCommand, ...]:
+    """Returns the same commands in a `text` with other comments. `offset_of` finds a character of a token there."""
+    moved = []
+    for command in commands:
+        start = offset_of(command.start)
+        end = offset_of(command.start + len(command.sql) - 1) + 1
+        placeholders = _moved_tokens(command.placeholders, command.start, offset_of)
+        tokens = _moved_tokens(command.tokens, command.start, offset_of)
+        moved.append(command.replace(sql=text[start:end], start=start, placeholders=placeholders, tokens=tokens))
+    return _with_leading_comment(tuple(moved), text)
+
+
+def _moved_tokens(tokens: tuple[Token, ...], start: int, offset_of: Callable[[int], int]) -> tuple[Token, ...]:
+    """Does what `_moved` does for tokens whose positions count from `start`."""
+    firsts = [offset_of(start + token.start) - offset_of(start) for token in tokens]
+    pairs = zip(tokens, firsts, strict=True)
+    return tuple([Token(token.text, first, first + token.end - token.start) for token, first in pairs])
+
+
+def _with_leading_comment(commands: tuple[SqlCommand, ...], text: str) -> tuple[SqlCommand, ...]:
+    if not commands or not (commands[0].start or commands[0].leading_comment):
+        return commands
+    comment = text[: commands[0].start].lstrip()
+    return (commands[0].replace(leading_comment=comment[:MAX_COMMENT_CHARACTERS]), *commands[1:])
+
+
+class _Cached(NamedTuple):
+    """Holds the commands of a text or a shape. In a shape, `trailing` characters follow the only command."""
+
+    commands: tuple[SqlCommand, ...]
+    trailing: int
+
+
+# A key has the user, and a text or a shape.
+_cache = LruCache[tuple[int, str | tuple[str, ...]], _Cached](CACHED_BYTES)
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = True) -> SqlCommand:

@@ -30,7 +30,8 @@ from nodes.sql.plan import BoundStatement, Plan, PlanKind, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
 from nodes.sql.shard_map import ShardMap
-from txstore.errors import TooLarge
+from txstore.errors import StoreError, TooLarge
+from txstore.protocol.comments import uncommented
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
 # The node's event loop decodes and binds plans up to this size.
@@ -264,7 +265,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             binder = with_database(
                 evaluator,
                 self.catalog_ts,
-                lambda database: _binder(database, key, now_us),
+                lambda database: _binder(database, self.statements[number], now_us),
                 self.layer,
                 self.statements[number].context,
             )
@@ -332,10 +333,23 @@ class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
         return build | {"missing_confinement": " and ".join(missing_features())}
 
 
-def _binder(database: EmbeddedDatabase, key: Any, now_us: int) -> Binder:
-    """Returns the plan for a key from this worker's cache, or has PostgreSQL analyse the statement."""
+def _binder(database: EmbeddedDatabase, statement: Statement, now_us: int) -> Binder:
+    """Returns a statement's plan from this worker's cache, or has PostgreSQL analyse it."""
+    key = key_of(statement)
     binder = process.plans.get(key, database.entries)
     if binder is None:
-        binder = Binder(analyse(database, key, now_us))
+        with _positions_with_comments(statement.sql):
+            binder = Binder(analyse(database, key, now_us))
         process.plans.put(key, binder, len(msgspec.msgpack.encode(binder.plan)))
     return binder
+
+
+@contextmanager
+def _positions_with_comments(sql: str) -> Iterator[None]:
+    """Makes the position of an error in the text without comments refer to `sql`."""
+    try:
+        yield
+    except StoreError as error:
+        if position := error.info.detail.get("position"):
+            error.info.detail["position"] = uncommented(sql).original_offset(position - 1) + 1
+        raise

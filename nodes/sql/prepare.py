@@ -23,6 +23,7 @@ from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import ParameterStyle, style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
+from txstore.protocol.comments import without_comments
 from txstore.protocol.requests import Statement, StatementContext, TimeSettings
 from txstore.protocol.workload import COORDINATION_TABLES, PRIVATE_TABLES, SYSTEM_PREFIX
 
@@ -39,7 +40,7 @@ TEMPLATE_RETRY = 32
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-# The text, its ParameterStyle, whether it runs in pages, and the settings of its session.
+# The text without its comments, its ParameterStyle, whether it runs in pages, and the settings of its session.
 PlanKey = tuple[str, int, bool, TimeSettings, StatementContext]
 
 
@@ -55,8 +56,9 @@ class CatalogLookup(Protocol):
 def key_of(statement: Statement) -> PlanKey:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
-    style = ParameterStyle.SAVED_ROWS if statement.is_restore and statement.params else style_of(statement.params)
-    return statement.sql, style, in_pages, statement.times, statement.context
+    if statement.is_restore and statement.params:  # such a text is no SQL
+        return statement.sql, ParameterStyle.SAVED_ROWS, in_pages, statement.times, statement.context
+    return without_comments(statement.sql), style_of(statement.params), in_pages, statement.times, statement.context
 
 
 def has_long_values(statement: Statement) -> bool:
@@ -75,11 +77,11 @@ def _split(statement: Statement) -> SplitText | None:
         return None
     if "\0" in statement.sql or isinstance(statement.params, dict):
         return None
-    is_long = len(statement.sql) > MAX_TEMPLATE_CHARACTERS
-    # Every second piece between single quotes is outside of strings. That ignores comments, but an estimate is enough.
-    if is_long and sum(map(len, statement.sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:
+    sql = without_comments(statement.sql)
+    # Every second piece between single quotes is outside of strings. An estimate is enough.
+    if len(sql) > MAX_TEMPLATE_CHARACTERS and sum(map(len, sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:
         return None
-    split = SplitText(statement.sql)
+    split = SplitText(sql)
     return split if any(split.kinds) else None
 
 
@@ -188,7 +190,7 @@ class PlanCache:
     def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
         """Keeps the template that was made for this statement. Its encoded form has `size` bytes."""
         assert binder.plan.template is not None, "the plan is a template"
-        split = SplitText(statement.sql)
+        split = SplitText(without_comments(statement.sql))
         literals = sum([1 << position for position in binder.plan.template.literals])
         if binder.plan.template.has_lists:
             # Hits will only reset the misses of the shape with arrays, so those of the original shape are reset here.

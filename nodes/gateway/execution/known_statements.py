@@ -40,6 +40,7 @@ from nodes.sql.values.text_format import writers_for, written_rows
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
+from txstore.protocol.comments import without_comments
 from txstore.protocol.requests import Isolation, Statement, StatementContext, TxnState, Value
 
 MAX_KNOWN = 1_000
@@ -141,6 +142,7 @@ class KnownStatements:
         gateway = self._gateway
         if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
             return None
+        sql = without_comments(sql)
         if sql[:BEGINNING] not in (self._read_beginnings if only_reads else self._beginnings):
             return None
         known, text = self._look_up(scope, sql)
@@ -183,6 +185,7 @@ class KnownStatements:
             self._known.clear()
             self._beginnings.clear()
             self._read_beginnings.clear()
+        sql = without_comments(sql)
         if self._look_up(scope, sql)[0] is not None:
             return
         text = SplitText(sql)
