@@ -15,16 +15,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from psycopg.conninfo import make_conninfo
-
 from benchmarks import shop
 from benchmarks.footprint import LauncherProcess
-from tests.support.cluster import HOST, ROOT
+from tests.support.cluster import ROOT
 
 
 def compare(directory: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     """Prints and returns the figures of each round, which has new clusters. Then prints the medians of the ratios."""
-    earlier = _install(options.against)
+    earlier = install(options.against)
     rounds = []
     for number in range(1, options.rounds + 1):
         with (
@@ -39,7 +37,8 @@ def compare(directory: Path, options: argparse.Namespace) -> list[dict[str, Any]
     return rounds
 
 
-def _install(commit: str) -> Path:
+def install(commit: str) -> Path:
+    """Returns a checkout of the commit that is ready to run."""
     lookup = ["git", "rev-parse", "--quiet", "--verify", f"{commit}^{{commit}}"]
     full_id = subprocess.run(lookup, cwd=ROOT, capture_output=True, text=True).stdout.strip()
     if not full_id:
@@ -58,8 +57,7 @@ def _running(checkout: Path, directory: Path) -> Iterator[str]:
     """Yields the administrator's connection string."""
     up = LauncherProcess(directory, checkout)
     try:
-        up.start([str(checkout / ".venv/bin/python"), "manage.py", "up"])
-        password = (directory / "admin-password").read_text().strip()
-        yield make_conninfo(host=HOST, port=up.sql_port, user="admin", password=password, dbname="txstore")
+        up.start_up()
+        yield up.admin_dsn()
     finally:
         up.stop()

@@ -19,12 +19,13 @@ from typing import Any
 from urllib.request import Request
 
 import psutil
+from psycopg.conninfo import make_conninfo
 
 from benchmarks import processes
 from benchmarks.store import NODES, fill
 from monitoring.checks.states import HealthState
 from monitoring.server.launcher.up import is_free, not_ready_reason
-from tests.support.cluster import ROOT, free_ports
+from tests.support.cluster import HOST, ROOT, free_ports
 from txstore.client import Cluster
 from txstore.config.data_dir import DataDir
 from txstore.http_client import direct_opener
@@ -62,6 +63,17 @@ class LauncherProcess:
                 raise RuntimeError(f"{' '.join(command)} is not ready; see {self.data_dir.path}")
             time.sleep(0.02)
         return time.monotonic() - started
+
+    def start_up(self) -> None:
+        """Starts `up` with the checkout's own packages."""
+        self.start([str(self._checkout / ".venv/bin/python"), "manage.py", "up"])
+
+    def admin_dsn(self) -> str:
+        password = (self.data_dir.path / "admin-password").read_text().strip()
+        return make_conninfo(host=HOST, port=self.sql_port, user="admin", password=password, dbname="txstore")
+
+    def client(self) -> Cluster:
+        return Cluster.connect(",".join(self.data_dir.node_addresses()), secret=self.data_dir.cluster_secret())
 
     def processes(self) -> dict[str, list[int]]:
         """Returns the pids of each program: supervisor, n1 …, web, pgwire, backups, worker and beat."""
@@ -111,7 +123,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     up = LauncherProcess(directory)
     try:
         up.start([sys.executable, "manage.py", "up"])
-        with Cluster.connect(",".join(up.data_dir.node_addresses()), secret=up.data_dir.cluster_secret()) as cluster:
+        with up.client() as cluster:
             fill(cluster, options.rows, BALANCE)
         time.sleep(options.idle_seconds)
         found = up.processes()

@@ -12,4 +12,5 @@ def grant_all_tables(owner_dsn: str) -> str:
         if not connection.execute("SELECT FROM pg_roles WHERE rolname = 'shop'").fetchall():
             connection.execute(f"CREATE ROLE shop LOGIN PASSWORD '{CREDENTIALS['password']}'")
         connection.execute("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO shop")
+        connection.execute("GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO shop")
     return make_conninfo(owner_dsn, **CREDENTIALS)

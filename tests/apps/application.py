@@ -28,12 +28,13 @@ class Application:
     pip_options: list[str] = field(default_factory=list)
     debian: list[str] = field(default_factory=list)  # packages whose programs need no others
     known: dict[str, str] = field(default_factory=dict)  # the tests that may differ, with the reasons
+    prefix: str = ""  # keeps its environment apart from that of another application with the same name
 
     @classmethod
-    def named(cls, name: str) -> Application:
+    def named(cls, name: str, prefix: str = "") -> Application:
         """`name` is one of `included()`, or the path of a folder."""
         folder = HERE / name if name in included() else Path(name).resolve()
-        return cls(folder, **tomllib.loads((folder / "app.toml").read_text()))
+        return cls(folder, prefix=prefix, **tomllib.loads((folder / "app.toml").read_text()))
 
     @property
     def name(self) -> str:
@@ -41,7 +42,7 @@ class Application:
 
     @property
     def _venv(self) -> Path:
-        return ENVIRONMENTS.resolve() / self.name
+        return ENVIRONMENTS.resolve() / f"{self.prefix}{self.name}"
 
     def variables(self) -> dict[str, str]:
         """Returns the environment of the steps, from which nothing of txstore can be imported."""

@@ -1,0 +1,1 @@
+"""The page types of a magazine, as Wagtail's tutorial builds them."""
