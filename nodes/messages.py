@@ -21,6 +21,7 @@ from nodes.core.membership import ClusterMembership, Members, MembershipCommand,
 from nodes.core.paxos import messages as paxos
 from nodes.core.raft import messages as raft
 from nodes.core.txn import messages as txn
+from nodes.sql.estimates import TableStatistics
 from txstore.errors import ErrorInfo
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES
@@ -371,6 +372,29 @@ class SessionsResponse(msgspec.Struct, array_like=True, tag=213):
     roles: list[int]
 
 
+class TableSample(msgspec.Struct, array_like=True, frozen=True):
+    """Holds the statistics of a `version` of a table as of the timestamp `ts`. `taken_ms` counts from 1970."""
+
+    table_id: int
+    version: int
+    ts: int
+    taken_ms: int
+    statistics: TableStatistics
+
+
+class AnalyzedRequest(msgspec.Struct, array_like=True, tag=214):
+    """Gives a gateway the result of an ANALYZE, possibly repeatedly."""
+
+    request_id: int
+    sample: TableSample
+
+
+class AnalyzedResponse(msgspec.Struct, array_like=True, tag=215):
+    """Confirms an AnalyzedRequest."""
+
+    request_id: int
+
+
 class GatewayStatusRequest(msgspec.Struct, array_like=True, tag=85):
     """Asks the gateway that generated `txn` for its state, on behalf of `node` and possibly repeatedly. With `fenced`,
     that gateway also ends the transaction if it is open.
@@ -419,7 +443,7 @@ NodeRpc = (
     | ReannounceRequest
     | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
     | WorkloadRequest | WorkloadResponse | LockWaited | SpoolRequest | SpoolResponse | SplitRequest
-    | SessionsRequest | SessionsResponse
+    | SessionsRequest | SessionsResponse | AnalyzedRequest | AnalyzedResponse
 )  # fmt: skip
 NodeMessage = (
     raft.Message

@@ -48,6 +48,7 @@ from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Canceller, Deadlines, Task
 from nodes.gateway.temporary import TemporarySweeper
 from nodes.messages import (
+    AnalyzedRequest,
     ForwardRequest,
     ForwardResponse,
     GatewayStatusRequest,
@@ -102,7 +103,7 @@ class Gateway(Services):
         self.large_writes = deque(maxlen=MAX_IN_FLIGHT_PER_USER)
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
-        self.table_statistics = StatisticsCache(self.statements)
+        self.table_statistics = StatisticsCache(host, catalog, self.reads, self.rpc, self.statements)
         self.interactive = InteractiveTxns(self)
         self.known_statements = KnownStatements(self)
         self.feeds = FeedServer(self)
@@ -121,6 +122,7 @@ class Gateway(Services):
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
             LockWaited: self._on_lock_waited,
             SpoolRequest: self.spool.on_request,
+            AnalyzedRequest: self.table_statistics.on_analyzed,
             SchemaChangeHeartbeat: lambda sender, message: self._sweeper.on_heartbeat(message.job_ids),
             Deadlock: self._deadlocks.on_deadlock,
             SkipQueue: self._deadlocks.on_skip_queue,
@@ -252,6 +254,7 @@ class Gateway(Services):
         self._deadlocks.report()
         self.spool.tick()
         self.table_cache.tick()
+        self.table_statistics.tick()
         self._heartbeats.tick(self.requests, self.interactive.open)
         self.statistics.tick(self.host.now)
 

@@ -55,6 +55,7 @@ from nodes.sql.gather.steps import (
 )
 from nodes.sql.moving import MatchRows, RowSearch
 from nodes.sql.plan import BoundStatement
+from nodes.sql.sampling import ComputeStatistics
 from nodes.sql.schema import EntryKind
 from nodes.sql.undo import CountQuery, CountRows, LocateChanged
 from nodes.storage.merge import results_of
@@ -132,7 +133,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
-        | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows
+        | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics
     )  # fmt: skip
 
 

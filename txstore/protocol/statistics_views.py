@@ -54,7 +54,8 @@ class ScopedIndex(msgspec.Struct, array_like=True):
 
 class ScopedTable(msgspec.Struct, array_like=True):
     """A table in a `TableScope`. Its rows are stored under `id`, which TRUNCATE changes, and its counters under
-    `first_id`. It `is_readable` if the role has SELECT on it.
+    `first_id`. It `is_readable` if the role has SELECT on it. The times of its last samples, by ANALYZE and in the
+    background, count from 1970, and are 0 if the session's node knows none.
     """
 
     id: int
@@ -62,6 +63,8 @@ class ScopedTable(msgspec.Struct, array_like=True):
     oid: int
     is_temporary: bool
     is_readable: bool
+    analyzed_ms: int = 0
+    auto_analyzed_ms: int = 0
     indexes: list[ScopedIndex] = []
 
 

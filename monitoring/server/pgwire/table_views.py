@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from time import monotonic
 
 import msgspec
@@ -36,7 +37,7 @@ from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.statistics_views import ClusterRows, RowSet, ScopedTable, TableScope
 from txstore.protocol.workload import TableSize
 
-Row = dict[str, int | None]
+Row = dict[str, int | datetime | None]
 
 MEASURE_WAIT_S = 5
 MEASURE_POLL_S = 0.02
@@ -179,6 +180,9 @@ def statistics_rows(
     for table in scope.tables:
         size = sizes.entries.get(table.id)
         row: Row = {"n_live_tup": None if size is None else size.rows}
+        for column, time_ms in (("last_analyze", table.analyzed_ms), ("last_autoanalyze", table.auto_analyzed_ms)):
+            if time_ms:
+                row[column] = datetime.fromtimestamp(time_ms / 1000, UTC)
         if totals is not None and not table.is_temporary:
             own = totals.get(table.first_id, unused)
             searches = {}

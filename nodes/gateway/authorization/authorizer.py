@@ -163,6 +163,11 @@ class Authorizer:
             role, privilege, entry, entry if entry.kind == EntryKind.DATABASE else database
         )
 
+    def owns_database(self, user: int, context: StatementContext) -> bool:
+        """Returns whether the context's current role has the privileges of its database's owner. Raises BadRequest."""
+        database = require_database(self._catalog.table, context.database)
+        return database.privileges.owner in self.held_roles(user, context)
+
     def role_name(self, id: int) -> str:
         """Returns the name of a role, or "" if it has been dropped."""
         self._follow()

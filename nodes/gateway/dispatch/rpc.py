@@ -44,6 +44,8 @@ from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import (
     AdminRequest,
     AdminResponse,
+    AnalyzedRequest,
+    AnalyzedResponse,
     GatewayStatusRequest,
     GatewayStatusResponse,
     MoveLeaderRequest,
@@ -52,6 +54,7 @@ from nodes.messages import (
     SessionsResponse,
     SpoolRequest,
     SpoolResponse,
+    TableSample,
 )
 from nodes.sql.gather.pages import spool_lost
 from nodes.sql.schema import TableDef
@@ -82,6 +85,7 @@ RESPONSES = (
     SpoolResponse,
     SequenceResponse,
     SessionsResponse,
+    AnalyzedResponse,
 )
 
 
@@ -289,6 +293,31 @@ class SessionsRpc(Rpc):
         self._roles = message.roles
         if not message.roles:
             self.end([], None)
+
+
+class AnalyzedRpc(Rpc):
+    """Gives `node` the result of an ANALYZE. It also ends without an error if that node is out of reach."""
+
+    response_type = AnalyzedResponse
+
+    def __init__(
+        self, host: GatewayHost, request_id: int, node: int, sample: TableSample, deadline: int, callback: RpcCallback
+    ) -> None:
+        self._node = node
+        super().__init__(host, "", AnalyzedRequest(request_id, sample), deadline, callback)
+
+    def _send(self) -> None:
+        self._sent_at = self._host.now
+        self._host.send(self._node, GATEWAY, self._message)
+
+    def tick(self) -> None:
+        if self._host.now >= self._deadline or not self._host.is_connected(self._node):
+            self.end(None, None)
+        elif self._host.now - self._sent_at >= RESEND_TICKS:
+            self._send()
+
+    def on_response(self, message: AnalyzedResponse) -> None:
+        self.end(None, None)
 
 
 class TransferLeaderRpc(Rpc):
@@ -653,6 +682,10 @@ class RpcClient:
     def sessions(self, node: int, database: str, ended_roles: list[int], deadline: int, callback: RpcCallback) -> None:
         """Asks `node` for its SQL sessions in the database, and has it end those of some roles (see `SessionsRpc`)."""
         self._start(SessionsRpc, (node, database, ended_roles), deadline, callback)
+
+    def send_sample(self, node: int, sample: TableSample, deadline: int, callback: RpcCallback) -> None:
+        """Gives `node` the result of an ANALYZE (see `AnalyzedRpc`)."""
+        self._start(AnalyzedRpc, (node, sample), deadline, callback)
 
     def transfer_leader(
         self, group: str, to: int, timeout_ms: int, callback: Callable[[Leadership | StoreError], None]

@@ -19,8 +19,16 @@ from txstore.protocol.statistics_views import ScopedIndex, ScopedTable, TableSco
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 
-def table_scope(catalog: Catalog, database: str, holds: Callable[[str, TableDef], bool]) -> TableScope:
-    """Returns the scope of a session in this database. `holds` says whether its role has a privilege on an entry."""
+def table_scope(
+    catalog: Catalog,
+    database: str,
+    holds: Callable[[str, TableDef], bool],
+    analyzed_ms: Callable[[TableDef], tuple[int, int]],
+) -> TableScope:
+    """Returns the scope of a session in this database.
+
+    `holds` says whether its role has a privilege on an entry, and `analyzed_ms` when a table was last sampled.
+    """
     namespace = database_def(require_database(catalog.table, database)).namespace
     objects = catalog.objects
     own = [entry for entry in objects if namespace_of(entry.name) == namespace]
@@ -31,6 +39,8 @@ def table_scope(catalog: Catalog, database: str, holds: Callable[[str, TableDef]
             table_oid(entry),
             is_temporary=bool(temporary.schema_of(entry.name)),
             is_readable=holds("SELECT", entry),
+            analyzed_ms=analyzed_ms(entry)[0],
+            auto_analyzed_ms=analyzed_ms(entry)[1],
         )
         for entry in own
         if entry.kind == EntryKind.TABLE and not entry.name.startswith(SYSTEM_PREFIX)

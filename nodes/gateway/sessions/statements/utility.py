@@ -13,14 +13,14 @@ from collections.abc import Awaitable, Callable
 from nodes.gateway.sessions.notifications import NAME_BYTES
 from nodes.gateway.sessions.portals import Portal, PreparedStatement
 from nodes.gateway.sessions.session import SqlSession
-from nodes.gateway.sessions.statements import copy, cursors
+from nodes.gateway.sessions.statements import analyze, copy, cursors
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.gateway.sessions.store.transactions import NotifyCommand
 from nodes.pgwire import commands, types
 from nodes.pgwire import settings as guc
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.pgwire.tokens import CONSTANT, TokenStream
-from txstore.errors import NotSupported, StoreError
+from txstore.errors import NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
 from txstore.protocol.relay import EditRoles
@@ -248,32 +248,6 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
     return ResultSet(f"DISCARD {what.upper()}")
 
 
-async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    """Runs VACUUM or ANALYZE. The store needs no maintenance, so this only checks the names of tables and columns."""
-    if tokens.command.tag == "VACUUM" and session.transactions.has_begun:
-        raise not_in_block("VACUUM")
-    if tokens.take("("):
-        tokens.skip_parentheses()
-    while tokens.take("full", "freeze", "verbose", "analyze", "analyse"):
-        pass
-    has_more = bool(tokens.peek())
-    while has_more:
-        table = tokens.table()
-        start = tokens.at
-        if tokens.take("("):
-            tokens.skip_parentheses()
-        columns = tokens.text_since(start) if tokens.at > start else ""
-        try:
-            # Describing this query raises the error for an unknown table or column.
-            await session.runner.describe((await session.split(f"SELECT {columns} FROM {table}"))[0])
-        except StoreError as error:
-            error.info.detail.pop("position", None)  # it is not in the client's text
-            raise
-        has_more = bool(tokens.take(","))
-    tokens.end()
-    return ResultSet(tokens.command.tag)
-
-
 async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     """Runs LISTEN, UNLISTEN or NOTIFY."""
     command = NotifyCommand(tokens.command.tag)
@@ -385,7 +359,7 @@ _COMMANDS: dict[str, Callable[[SqlSession, TokenStream, Portal], Awaitable[Resul
     **dict.fromkeys(("begin", "start"), _begin),
     **dict.fromkeys(TRANSACTION_ENDS, _end),
     **dict.fromkeys(("fetch", "move"), cursors.fetch),
-    **dict.fromkeys(("analyze", "vacuum"), _vacuum),
+    **dict.fromkeys(("analyze", "vacuum"), analyze.run),
     **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
     **dict.fromkeys(("create", "alter", "drop", "grant", "revoke"), _manage_roles),
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,

@@ -507,7 +507,12 @@ class SessionRunner:
         if wanted not in (RowSet.SIZES, RowSet.TABLES):
             return ReadClusterRows(wanted, roles, authorizer.visibility(self._user.account.id, context.session_role_id))
         holds = authorizer.privilege_test(self._user.account.id, context)
-        scope = table_scope(self._gateway.catalog, context.database, lambda *right: roles is None or holds(*right))
+        scope = table_scope(
+            self._gateway.catalog,
+            context.database,
+            lambda *right: roles is None or holds(*right),
+            self._gateway.table_statistics.analyzed_ms,
+        )
         return ReadTableRows(wanted, scope)
 
     def _send_notices(self, notices: list[dict[str, str]]) -> None:
