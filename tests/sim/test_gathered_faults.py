@@ -89,15 +89,17 @@ def test_a_deposed_leader_does_not_fail_a_schema_change_with_a_row_that_is_gone(
 
 def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulation) -> None:
     driver = simulation.cluster.drivers()[0]
-    simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
-    until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.sessions) == 2)
-    driver.gateway.abandon(*driver.gateway.requests)
-    driver.wake()
-    simulation.cluster.run(SECOND)
+    with simulation.shop.small_pages():
+        simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
+        until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.sessions) == 2)
+        driver.gateway.abandon(*driver.gateway.requests)
+        driver.wake()
+        simulation.cluster.run(SECOND)
     attempts = driver.gateway.attempts
     with patch.object(attempts, "new_txn_id", wraps=attempts.new_txn_id) as new_txn_id:
         simulation.cluster.run(SECOND)
     assert (staged(driver), new_txn_id.call_count) == ([], 0)
+    assert driver.gateway.catalog.table("stock_kind") is None
 
 
 def test_filling_an_index_may_take_longer_than_history_is_kept(simulation: Simulation) -> None:
@@ -115,11 +117,14 @@ def test_a_stale_read_begins_again_if_its_snapshot_expires_between_two_rounds(si
     request = simulation.send(Operation(len(simulation.operations), join, 1, timeout_ms=60_000, staleness_ms=20_000))
     with patch.object(driver, "to_leader", wraps=driver.to_leader) as sent:
         until(simulation, lambda: any(isinstance(call.args[1], SnapshotRead) for call in sent.call_args_list))
+    first_ts = next(call.args[1].ts for call in sent.call_args_list if isinstance(call.args[1], SnapshotRead))
     simulation.cluster.pause(driver.node, 5 * SHORT_HISTORY.history_kept_ms * MS)
     for id in range(10, 40):  # a shard forgets history only while it writes
         simulation.submit([("stock", [id, 1])], 2)
         simulation.cluster.run(150 * MS)
-    assert isinstance(wait_for_response(simulation, request), Reply)
+    reply = wait_for_response(simulation, request)
+    assert isinstance(reply, Reply)
+    assert reply.ts > first_ts > 0
 
 
 @pytest.mark.parametrize("is_batch_waiting", [False, True])
