@@ -3,7 +3,7 @@
 | `DatabaseAccess` | rows and sequences | schema                                                  |
 |------------------|--------------------|---------------------------------------------------------|
 | CLOSED           | only reads         | privileges and temporary objects                        |
-| KEEPS_SCHEMA     | all                | what the source can run too (postgres/ddl/way_back.py)  |
+| FOLLOWED         | all                | what the source can run too (postgres/ddl/way_back.py)  |
 | OPEN             | all                | all                                                     |
 
 The workers ask these questions when they plan, so a cached plan pays nothing for them. A stricter access makes all
@@ -46,7 +46,7 @@ def check_schema_change(
 ) -> None:
     """Raises BadRequest unless these statements may change objects of the database that are not temporary."""
     access = access_for(database, context)
-    is_followed = access == DatabaseAccess.KEEPS_SCHEMA
+    is_followed = access == DatabaseAccess.FOLLOWED
     if access == DatabaseAccess.OPEN or (is_followed and database_def(database).source and not is_restore):
         return
     for sql in statements:

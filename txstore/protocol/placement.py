@@ -35,7 +35,7 @@ class GroupMoveKind(StrEnum):
 
 
 class GroupMoveState(StrEnum):
-    """Whether a group move is running, or how it has ended."""
+    """Says whether a group move is running, or how it has ended."""
 
     RUNNING = "running"
     DONE = "done"

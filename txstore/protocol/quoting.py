@@ -15,7 +15,7 @@ def escape_name(name: str) -> str:
 
 def quote(name: str) -> str:
     """Returns the name as a quoted identifier."""
-    return '"' + name.replace('"', '""') + '"'
+    return f'"{escape_name(name)}"'
 
 
 def quote_literal(text: str) -> str:

@@ -467,7 +467,7 @@ class DatabaseAccess(StrEnum):
     """Says what users may change in a database that is being moved (nodes/sql/access.py). The values are stored."""
 
     OPEN = "open"
-    KEEPS_SCHEMA = "keeps schema"  # the source follows its rows, and could not follow a schema change
+    FOLLOWED = "keeps schema"  # the source follows it; releases have stored this value
     CLOSED = "closed"  # the source takes the writes
 
 

@@ -17,9 +17,9 @@ from contextlib import closing
 from msgspec.structs import replace
 
 from monitoring.server.backups.jobs import ParallelJobs
-from monitoring.server.moving import schema, writing
+from monitoring.server.moving import loading, schema, writing
 from monitoring.server.moving.changes import Table
-from monitoring.server.moving.errors import SchemaChanged, is_outage
+from monitoring.server.moving.errors import RETRY_S, SchemaChanged, is_outage
 from monitoring.server.moving.record import Phase, Plan, Progress, Record, State
 from monitoring.server.moving.source import catalog, publication, schema_watch, slots, snapshots
 from monitoring.server.moving.source.address import Connection, Source
@@ -124,12 +124,12 @@ class Copier:
                 snapshots.open_snapshot(self._source, exported.name) as snapshot,
                 closing(snapshots.copy_rows(snapshot, table)) as rows,
             ):
-                count = writing.load_rows(record.cluster, record.database, table, rows, record.guard(), show, unfit)
+                count = loading.load_rows(record.cluster, record.database, table, rows, record.guard(), show, unfit)
         except snapshots.SnapshotOutdated:
             return  # the table was truncated since, so `complete` takes it from a later snapshot
         while outage := self._save_table(table, exported.lsn, unfit):
             show(count, outage)
-            time.sleep(writing.RETRY_S)
+            time.sleep(RETRY_S)
         show(count, "")
 
     def _save_table(self, table: Table, lsn: int, unfit: UnfitTable) -> str:

@@ -22,6 +22,8 @@ from txstore.errors import (
     Unavailable,
 )
 
+RETRY_S = 1.0  # after an error that may pass
+
 
 class MoveError(Exception):
     """A move cannot go on as it was asked to."""

@@ -14,7 +14,7 @@ from contextlib import closing
 
 from msgspec.structs import replace
 
-from monitoring.server.moving import writing
+from monitoring.server.moving import loading
 from monitoring.server.moving.access import mover_statement
 from monitoring.server.moving.errors import SourceUnavailable, UnfitRows
 from monitoring.server.moving.record import Progress, Record
@@ -99,7 +99,7 @@ class ViewCopier:
         unfit = UnfitTable(str(table))
         if view.is_populated:
             with locks.brief_waits(snapshot), closing(views.read_rows(snapshot, table)) as rows:
-                writing.load_rows(record.cluster, record.database, table, rows, record.guard(), show, unfit)
+                loading.load_rows(record.cluster, record.database, table, rows, record.guard(), show, unfit)
         if unfit.rows:
             self._refusals[view] = f"{next(iter(unfit.rows.values()))}. Correct that, and refresh the view"
         else:

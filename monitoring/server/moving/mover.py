@@ -35,13 +35,20 @@ from monitoring.server.backups.terminal import one_line
 from monitoring.server.moving import reading, role_defaults, schema, schema_log, way_back, writing
 from monitoring.server.moving.access import Access, access_change
 from monitoring.server.moving.copying import WAITING_FOR_SNAPSHOT, Copier
-from monitoring.server.moving.errors import MoveError, SourceUnavailable, UnfitRows, WriteFenceBlocked, is_transient
+from monitoring.server.moving.errors import (
+    RETRY_S,
+    MoveError,
+    SourceUnavailable,
+    UnfitRows,
+    WriteFenceBlocked,
+    is_transient,
+)
 from monitoring.server.moving.findings import listed
 from monitoring.server.moving.follower import Follower
 from monitoring.server.moving.materialized_views import ViewCopier
 from monitoring.server.moving.record import Action, Answer, Identity, Order, Phase, Plan, Progress, Record, State
 from monitoring.server.moving.reporter import Reporter
-from monitoring.server.moving.rereading import Rereader
+from monitoring.server.moving.rereading import Rereader, open_new_snapshot
 from monitoring.server.moving.source import (
     catalog,
     locks,
@@ -68,7 +75,6 @@ from monitoring.server.moving.way_back import WayBack
 from txstore.errors import ExpectationFailed, StoreError
 from txstore.protocol.requests import Statement
 
-RETRY_S = 1.0
 WAY_BACK_PAUSE_S = 0.25
 CLOSE_ENOUGH_S = 2.0  # writes are stopped only when catching up takes no longer, because the pause lasts about as long
 WRITE_FENCE_TIMEOUT_S = 3.0
@@ -122,7 +128,7 @@ def end_deserted_return(record: Record) -> None:
         return
     record.take_over()
     if record.state.phase == Phase.RETURNING:
-        record.advance(replace(record.state, phase=Phase.MOVED), access_change(record.database, Access.KEEPS_SCHEMA))
+        record.advance(replace(record.state, phase=Phase.MOVED), access_change(record.database, Access.FOLLOWED))
 
 
 def _failure(subject: str, error: Exception, phase: Phase) -> list[str]:
@@ -457,7 +463,7 @@ class _Attempt:
         try:
             if not self._drain_source():
                 return
-            self._enter_for(order, Phase.MOVED, access_change(self._database, Access.KEEPS_SCHEMA))
+            self._enter_for(order, Phase.MOVED, access_change(self._database, Access.FOLLOWED))
         except (MoveError, StoreError) as error:
             if is_transient(error):
                 raise
@@ -547,7 +553,7 @@ class _Attempt:
 
     def _return(self) -> None:
         order = self._order(Action.BACK)
-        reopening = access_change(self._database, Access.KEEPS_SCHEMA)
+        reopening = access_change(self._database, Access.FOLLOWED)
         if order is None:
             self._enter(Phase.MOVED, reopening)
             return
@@ -614,11 +620,9 @@ class _Attempt:
 
     def _match_store_to_source(self, resources: ExitStack) -> MatchingPoint | None:
         self._progress.activity = WAITING_FOR_SNAPSHOT
-        source = self._mover.source
-        with slots.create_slot(source, self._name, is_temporary=True, wait_s=SNAPSHOT_WAIT_S) as exported:
-            snapshot = resources.enter_context(snapshots.open_snapshot(source, exported.name))
+        snapshot, lsn = open_new_snapshot(self._mover.source, self._name, SNAPSHOT_WAIT_S, resources)
         self._progress.activity = "catching up for the verification"
-        if not self._follow_until(exported.lsn, Action.VERIFY):
+        if not self._follow_until(lsn, Action.VERIFY):
             return None
         self._rereader.reread_from(snapshot)
         try:

@@ -13,7 +13,7 @@ from copy import deepcopy
 
 from msgspec.structs import replace
 
-from monitoring.server.moving import writing
+from monitoring.server.moving import loading, writing
 from monitoring.server.moving.changes import Change, Table, Truncate
 from monitoring.server.moving.errors import MoveError, is_transient
 from monitoring.server.moving.follower import Follower
@@ -26,6 +26,12 @@ from txstore.protocol.requests import MAX_TIMEOUT_MS
 SNAPSHOT_WAIT_S = 3
 PAUSE_FACTOR = 4  # the mover applies nothing while it reads, so it then follows for this many times as long
 ROWS_PER_REPORT = 10_000
+
+
+def open_new_snapshot(source: Source, move: str, wait_s: int, resources: ExitStack) -> tuple[Connection, int]:
+    """Returns a snapshot of the source, which lasts as long as `resources`, and its position in the source's log."""
+    with slots.create_slot(source, move, is_temporary=True, wait_s=wait_s) as exported:
+        return resources.enter_context(snapshots.open_snapshot(source, exported.name)), exported.lsn
 
 
 class Rereader:
@@ -86,15 +92,14 @@ class Rereader:
 
     def _take_snapshot(self, resources: ExitStack) -> tuple[Connection, int] | None:
         try:
-            with slots.create_slot(self._source, self._name, is_temporary=True, wait_s=SNAPSHOT_WAIT_S) as exported:
-                snapshot = resources.enter_context(snapshots.open_snapshot(self._source, exported.name))
+            point = open_new_snapshot(self._source, self._name, SNAPSHOT_WAIT_S, resources)
         except MoveError as error:
             if is_transient(error):
                 raise
             self._progress.problem = f"the unfit rows cannot be read again yet, because {error}"
             return None
         self._progress.problem = ""
-        return snapshot, exported.lsn
+        return point
 
     def _insert_again(self, table: Table, rows: Iterator[list[str | None]]) -> None:
         record = self._record
@@ -125,6 +130,6 @@ class Rereader:
             self._on_progress()
 
         writing.empty_table(record.cluster, record.database, table, record.guard())
-        writing.load_rows(record.cluster, record.database, table, rows, record.guard(), show, entry)
+        loading.load_rows(record.cluster, record.database, table, rows, record.guard(), show, entry)
         unfit = {oid: kept for oid, kept in {**record.state.unfit, table.oid: entry}.items() if kept.rows}
         record.advance(replace(record.state, unfit=unfit))

@@ -14,33 +14,25 @@ store cannot hold, and note it as unfit (unfit.py).
 
 from __future__ import annotations
 
-import threading
-import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import groupby
 from typing import NamedTuple
-from uuid import uuid4
 
 import msgspec
 from msgspec.structs import replace
 
 from monitoring.server.moving.access import mover_statement, submit
 from monitoring.server.moving.changes import Change, Row, SequenceValue, Table, Truncate
-from monitoring.server.moving.errors import Diverged, is_outage
+from monitoring.server.moving.errors import Diverged
 from monitoring.server.moving.unfit import UnfitTable, UnfitTables, identity_of, is_caused_by_row, is_conflict
 from txstore.client import Cluster, Transaction
-from txstore.client.bulk.batches import BATCH_BYTES, BATCH_ROWS
-from txstore.errors import ExpectationFailed, NotSupported, StoreError, TooLarge, TxnOutcome
+from txstore.client.bulk.batches import BATCH_BYTES
+from txstore.errors import ExpectationFailed, NotSupported, StoreError, TooLarge
 from txstore.protocol.moved_rows import CLEAR_ROWS, MOVE_ROWS, SET_SEQUENCES, AddedRows, KeptValues, RemovedRows, Texts
-from txstore.protocol.requests import Request, Result, Statement, Value
+from txstore.protocol.requests import Result, Statement, Value
 
 TIMEOUT_S = 120.0
-RETRY_S = 1.0
-MAX_DOUBT_S = 1_800.0  # the nodes forget an idempotency key after twice this time (`outcomes_kept_ms`)
 BATCH_CHANGES = 1_000  # a shard looks up this many keys at once, and a request may have this many statements
-BATCHES_IN_FLIGHT = 3  # of one table; a worker converts one while the shards write another and commit a third
 CLEARED_ROWS = 4_000  # by one statement
 MAX_CLEARED_TABLES = 100  # by one request
 SEQUENCES_PER_STATEMENT = 200
@@ -69,7 +61,7 @@ def apply_changes(txn: Transaction, database: str, changes: list[Change | Trunca
             unfit.pop(table.oid, None)
     _clear(txn.submit, database, list(truncated))
     ordered = [change for table_changes in by_table.values() for change in table_changes]
-    for batch in _batches(ordered, _size_of_change, BATCH_CHANGES):
+    for batch in batches(ordered, _size_of_change, BATCH_CHANGES):
         _apply_batch(txn, database, batch, unfit)
 
 
@@ -98,7 +90,7 @@ def _apply_batch(txn: Transaction, database: str, changes: list[Change], unfit: 
     except ExpectationFailed as error:
         raise _divergence(effects[max(0, error.info.statement)].table, error) from error
     except StoreError as error:
-        if len(changes) > 1 and _may_pass_in_halves(error):
+        if len(changes) > 1 and may_pass_in_halves(error):
             txn.rollback_to(_SAVEPOINT)
             middle = len(changes) // 2
             _apply_batch(txn, database, changes[:middle], unfit)
@@ -115,25 +107,25 @@ def _leave_out(txn: Transaction, database: str, change: Change, error: StoreErro
     table, old, new = change
     row = (old or {}) | (new or {})
     _apply_batch(txn, database, [] if old is None else [Change(table, old, None)], unfit)
-    if _may_have_twin(table, error):
+    if may_have_twin(table, error):
         txn.savepoint(_SAVEPOINT)
-        if not _remove_if_stored(txn.submit, database, table, row):
+        if not remove_if_stored(txn.submit, database, table, row):
             txn.rollback_to(_SAVEPOINT)
     entry = unfit.setdefault(table.oid, UnfitTable(str(table)))
     entry.add(table, row, error)
     entry.is_changed |= is_conflict(error)  # perhaps only the store had the twin
 
 
-def _may_pass_in_halves(error: StoreError) -> bool:
+def may_pass_in_halves(error: StoreError) -> bool:
     return is_caused_by_row(error) or error.info.sqlstate in _SIZE_ERRORS
 
 
-def _may_have_twin(table: Table, error: StoreError) -> bool:
+def may_have_twin(table: Table, error: StoreError) -> bool:
     """Returns whether the store may have a row with the identity of a refused one, as a damaged index allows."""
     return bool(table.key) or is_conflict(error)
 
 
-def _remove_if_stored(run: Callable[[list[Statement]], object], database: str, table: Table, row: Row) -> bool:
+def remove_if_stored(run: Callable[[list[Statement]], object], database: str, table: Table, row: Row) -> bool:
     """Removes the row with the same identity. Returns False if the statement has failed because there is none."""
     try:
         run([_NetEffect(table, [Change(table, identity_of(table, row), None)]).statement(database)])
@@ -187,127 +179,10 @@ class _NetEffect:
                     added.kept.append(KeptValues(len(added.rows), origin, lacking))
                 added.rows.append([values.get(name) for name in columns])
         removed = RemovedRows(self._identifying, self._removed, has_key=bool(self.table.key))
-        return _move_statement(database, self.table, removed if removed.rows else None, added)
+        return move_statement(database, self.table, removed if removed.rows else None, added)
 
 
-# -- copying
-
-
-def load_rows(
-    cluster: Cluster,
-    database: str,
-    table: Table,
-    rows: Iterable[list[str | None]],
-    guard: Statement,
-    progress: Callable[[int, str], object],
-    unfit: UnfitTable,
-) -> int:
-    """Inserts rows that have the values of `table.columns`, in many transactions. Returns the number of those read.
-
-    It waits out an outage of the store. It adds the refused rows to `unfit`, and stops when that is suspended.
-
-    It calls `progress` in the caller's thread, at least once a second while it waits, with the number of rows that are
-    done and with the present outage, or "". Before it raises an error, it waits for the requests in flight.
-    """
-    loader = _Loader(cluster, database, table, guard, unfit)
-    count = 0
-    in_flight: deque[Future[int]] = deque()
-
-    def await_oldest() -> None:
-        nonlocal count
-        while wait([in_flight[0]], RETRY_S).not_done:
-            progress(count, loader.outage)
-        count += in_flight.popleft().result()
-        progress(count, loader.outage)
-
-    with ThreadPoolExecutor(BATCHES_IN_FLIGHT, "load rows") as threads:
-        try:
-            for batch in _batches(rows, _size_of, BATCH_ROWS):
-                if len(in_flight) == BATCHES_IN_FLIGHT:
-                    await_oldest()
-                if unfit.is_suspended:
-                    break
-                in_flight.append(threads.submit(loader.load, list(batch)))
-            while in_flight:
-                await_oldest()
-            in_flight.append(threads.submit(loader.remove_twins))
-            await_oldest()
-        finally:
-            loader.is_stopped.set()
-    return count
-
-
-class _Loader:
-    """Commits the batches of one table, for several threads. `outage` says why the store does not take one."""
-
-    def __init__(self, cluster: Cluster, database: str, table: Table, guard: Statement, unfit: UnfitTable) -> None:
-        self.outage = ""
-        self.is_stopped = threading.Event()
-        self._cluster = cluster
-        self._database = database
-        self._table = table
-        self._guard = guard
-        self._unfit = unfit
-        self._possible_twins: list[Row] = []
-
-    def load(self, rows: list[Texts]) -> int:
-        """Commits the rows, or their two halves if they are too large or one is unfit. Returns their number."""
-        table = self._table
-        count = len(rows)
-        if self._unfit.rows:
-            rows = [values for values in rows if not self._unfit.has(table, self._row(values))]
-        if not rows or self._unfit.is_suspended or self.is_stopped.is_set():
-            return count
-        try:
-            self._commit([_move_statement(self._database, table, None, AddedRows(table.columns, rows))])
-        except StoreError as error:
-            if len(rows) > 1 and _may_pass_in_halves(error):
-                middle = len(rows) // 2
-                self.load(rows[:middle])
-                self.load(rows[middle:])
-            elif is_caused_by_row(error):
-                self._leave_out(self._row(rows[0]), error)
-            else:
-                raise
-        return count
-
-    def remove_twins(self) -> int:
-        """Removes the rows that have the identity of an unfit one, when all batches are done. It adds 0 rows.
-
-        This takes a failed guard for a missing row, so the caller's next guard must notice that.
-        """
-        for row in () if self._unfit.is_suspended else self._possible_twins:
-            _remove_if_stored(self._commit, self._database, self._table, row)
-        return 0
-
-    def _row(self, values: Texts) -> Row:
-        return dict(zip(self._table.columns, values, strict=True))
-
-    def _leave_out(self, row: Row, error: StoreError) -> None:
-        self._unfit.add(self._table, row, error)
-        if _may_have_twin(self._table, error):
-            self._possible_twins.append(identity_of(self._table, row))
-
-    def _commit(self, statements: list[Statement]) -> None:
-        """Repeats the request under one idempotency key until its outcome is known, so it happens at most once."""
-        request = Request([self._guard, *statements], round(TIMEOUT_S * 1000), key=str(uuid4()))
-        doubt_ends_at = float("inf")
-        while True:
-            sent_at = time.time()  # the monotonic clock stands still while the host sleeps
-            try:
-                self._cluster.submit(request)
-            except StoreError as error:
-                if not is_outage(error):
-                    self.outage = ""
-                    raise
-                if error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
-                    doubt_ends_at = min(doubt_ends_at, sent_at + MAX_DOUBT_S)
-                self.outage = f"{error}; trying again"
-                if self.is_stopped.wait(RETRY_S) or time.time() > doubt_ends_at:
-                    raise
-            else:
-                self.outage = ""
-                return
+# -- emptying
 
 
 def empty_table(cluster: Cluster, database: str, table: Table, guard: Statement) -> None:
@@ -345,7 +220,7 @@ def set_sequences(cluster: Cluster, database: str, values: list[SequenceValue], 
 # -- statements
 
 
-def _move_statement(database: str, table: Table, removed: RemovedRows | None, added: AddedRows) -> Statement:
+def move_statement(database: str, table: Table, removed: RemovedRows | None, added: AddedRows) -> Statement:
     params = [b"" if removed is None else msgspec.msgpack.encode(removed), msgspec.msgpack.encode(added)]
     return _statement(database, MOVE_ROWS + _name_in_catalog(table), params)
 
@@ -363,12 +238,12 @@ def _commit(cluster: Cluster, guard: Statement, statements: list[Statement]) -> 
     return submit(cluster, [guard, *statements], TIMEOUT_S)[1:]
 
 
-def _batches[T](items: Iterable[T], size_of: Callable[[T], int], max_count: int) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], measure: Callable[[T], int], max_count: int) -> Iterator[list[T]]:
     """Groups the items into batches of at most `max_count` and BATCH_BYTES. A larger item stands alone."""
     batch: list[T] = []
     total = 0
     for item in items:
-        size = size_of(item)
+        size = measure(item)
         if batch and (len(batch) == max_count or total + size > BATCH_BYTES):
             yield batch
             batch = []
@@ -379,12 +254,12 @@ def _batches[T](items: Iterable[T], size_of: Callable[[T], int], max_count: int)
         yield batch
 
 
-def _size_of(texts: Iterable[str | None]) -> int:
+def size_of(texts: Iterable[str | None]) -> int:
     return sum(map(len, filter(None, texts)))
 
 
 def _size_of_change(change: Change) -> int:
-    return sum([_size_of(row.values()) for row in (change.old, change.new) if row is not None])
+    return sum([size_of(row.values()) for row in (change.old, change.new) if row is not None])
 
 
 def _divergence(table: Table, error: StoreError) -> Diverged:

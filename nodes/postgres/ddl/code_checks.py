@@ -77,8 +77,8 @@ def _called(key: str, node: Node) -> list[str]:
 
 
 def _is_harmless(database: EmbeddedDatabase, function: str, schemas: list[str]) -> bool:
-    namesakes = database.entries.mentioned({function, *schemas})
-    if any(entry.kind in ROUTINES and entry.short_name == function for entry in namesakes):
+    mentioned = database.entries.mentioned({function, *schemas})
+    if any(entry.kind in ROUTINES and entry.short_name == function for entry in mentioned):
         return False
     if _finds(database, _MAY_HAVE_CHECKS, function):  # such a call is a cast
         return False

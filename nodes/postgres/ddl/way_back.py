@@ -70,7 +70,7 @@ def with_logged_statements(embedded: EmbeddedDatabase, request: DdlRequest, plan
             databases = [embedded.entries.database]
         for database in databases:
             source = database_def(database).source
-            is_followed = access_for(database, request.context) == DatabaseAccess.KEEPS_SCHEMA
+            is_followed = access_for(database, request.context) == DatabaseAccess.FOLLOWED
             if source is None or not is_followed:
                 continue
             if logged := _Translation(embedded, request, plan, database, source).statements(sql):

@@ -66,7 +66,7 @@ _FIXED = {  # patterns for the only values that these options may have; "" refus
     "connection_limit": "-1", "tablespace": "pg_default", "encoding": "utf[-_]?8|unicode|6",
     "strategy": "wal_log|file_copy", "oid": "", "collation_version": "",
 }  # fmt: skip
-_WIDENING = (DatabaseAccess.CLOSED, DatabaseAccess.KEEPS_SCHEMA, DatabaseAccess.OPEN)  # each allows more than the last
+_WIDENING = (DatabaseAccess.CLOSED, DatabaseAccess.FOLLOWED, DatabaseAccess.OPEN)  # each allows more than the last
 _BOOLEANS = {"true": True, "on": True, "1": True, "false": False, "off": False, "0": False}
 
 

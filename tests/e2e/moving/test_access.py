@@ -192,7 +192,7 @@ def test_the_way_back_allows_writes_but_no_schema_change_until_the_mover_has_des
 ) -> None:
     write = "UPDATE notes SET body = 'b' WHERE id = 1"
     assert refusal(connection, write) == ("25006", CUTOVER)
-    set_access(client, Access.KEEPS_SCHEMA)
+    set_access(client, Access.FOLLOWED)
     assert connection.execute(write).rowcount == 1
     for sql in ["SELECT ticket(), ensure_note(2)", *ALLOWED_WITH_WAY_BACK]:
         connection.execute(sql)
@@ -201,7 +201,7 @@ def test_the_way_back_allows_writes_but_no_schema_change_until_the_mover_has_des
     connection.execute("CREATE SCHEMA more; DROP SCHEMA more")
 
 
-@pytest.mark.parametrize("access", [Access.CLOSED, Access.KEEPS_SCHEMA])
+@pytest.mark.parametrize("access", [Access.CLOSED, Access.FOLLOWED])
 def test_a_restricted_database_keeps_its_name(client: Cluster, shop: Cluster, access: Access) -> None:
     set_access(client, access)
     for sql in ("DROP DATABASE shop WITH (FORCE)", "ALTER DATABASE shop RENAME TO other"):
@@ -242,7 +242,7 @@ def test_closing_aborts_an_open_transaction_and_commits_with_other_rows(
     client: Cluster, shop: Cluster, connection: psycopg.Connection[Any]
 ) -> None:
     client.execute("CREATE TABLE phases AS SELECT 'moved' AS phase")
-    set_access(client, Access.KEEPS_SCHEMA)
+    set_access(client, Access.FOLLOWED)
     with client.transaction(TIMEOUT_S) as undone:
         undone.submit([access_change("shop", Access.CLOSED)])
         undone.rollback()
@@ -259,7 +259,7 @@ def test_closing_aborts_an_open_transaction_and_commits_with_other_rows(
 def test_no_write_of_any_node_commits_after_the_closing(
     local_cluster: LocalCluster, client: Cluster, shop: Cluster
 ) -> None:
-    set_access(client, Access.KEEPS_SCHEMA)
+    set_access(client, Access.FOLLOWED)
     has_written: set[tuple[int, str]] = set()
 
     def write_until_refused(node: int, sql: str) -> None:
@@ -307,7 +307,7 @@ def test_rest_cannot_write(web: WebServer, shop: Cluster) -> None:
 
 @pytest.mark.long
 def test_an_undo_cannot_write(client: Cluster, shop: Cluster) -> None:
-    set_access(client, Access.KEEPS_SCHEMA)
+    set_access(client, Access.FOLLOWED)
     deletion = commit(shop, "DELETE FROM notes")
     set_access(client, Access.CLOSED)
     with pytest.raises((StoreError, BackupError), match=CUTOVER):

@@ -449,7 +449,7 @@ def test_a_move_that_was_cut_over_without_a_schema_log_gets_one(
         stop(moved.mover)
         # This leaves both sides as version 0.5.0 does.
         move.source.execute(f"DROP TABLE IF EXISTS {moved.name}.replacements")
-        for access in (Access.OPEN, Access.KEEPS_SCHEMA):
+        for access in (Access.OPEN, Access.FOLLOWED):
             submit(move.operator, [access_change(move.database, access)])
         submit(move.operator, [move.record.saving(replace(move.record.read(Identity), roles=None))])
         with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="start the mover"):

@@ -11,7 +11,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from monitoring.server.moving import writing
+from monitoring.server.moving import loading, writing
 from monitoring.server.moving.access import Access, access_change, closed_creation, mover_statement
 from monitoring.server.moving.changes import Change, SequenceValue, Table, Truncate
 from monitoring.server.moving.errors import Diverged
@@ -83,7 +83,7 @@ class Copy:
             with self.source.cursor().copy(f"COPY {table.sql_name} ({columns}) TO STDOUT") as copy:
                 rows = [list(row) for row in copy.rows()]
         unfit = self.unfit[table.oid] = UnfitTable(str(table))
-        return writing.load_rows(self.cluster, self.name, table, rows, self.record.guard(), lambda *_: None, unfit)
+        return loading.load_rows(self.cluster, self.name, table, rows, self.record.guard(), lambda *_: None, unfit)
 
     def take_changes(self) -> list[Change | Truncate]:
         taken = "WITH taken AS (DELETE FROM log.changes RETURNING *) SELECT relation, old, new FROM taken ORDER BY id"
@@ -446,7 +446,7 @@ def test_a_batch_whose_outcome_is_unknown_is_stored_once(copy, monkeypatch):
     submit = copy.cluster.submit
     errors = iter([Unavailable("no node answers"), OutcomeUnknown("lost"), OutcomeUnknown("lost"), None])
     with monkeypatch.context() as patch:
-        patch.setattr(writing, "RETRY_S", 0.01)
+        patch.setattr(loading, "RETRY_S", 0.01)
         patch.setattr(copy.cluster, "submit", fail_around_commit)
         copy.load(copy.watch("bag"), [["1"], ["1"]])
     assert copy.rows("TABLE bag") == [[1], [1]]
@@ -478,10 +478,10 @@ def test_many_rows_are_loaded_changed_and_removed(copy, count):
     bag = copy.watch("bag")
     reported = {}
     guard = copy.record.guard()
-    loaded = writing.load_rows(
+    loaded = loading.load_rows(
         copy.cluster, copy.name, bag, [["1"]] * count, guard, reported.setdefault, UnfitTable("")
     )
-    assert (loaded, min(filter(None, reported)), max(reported)) == (count, writing.BATCH_ROWS, count)
+    assert (loaded, min(filter(None, reported)), max(reported)) == (count, loading.BATCH_ROWS, count)
     copy.load(table)
     copy.follow("UPDATE t SET u = -u WHERE k % 4 = 0")
     copy.assert_same("SELECT count(*), sum(u)::int8 FROM t")

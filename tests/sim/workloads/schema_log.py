@@ -30,7 +30,7 @@ class SchemaLogWorkload(MigrationWorkload):
     def _set_up(self) -> None:
         super()._set_up()
         self.simulation.until_committed([("schema", [schema_log.CREATE_TABLE])])
-        for change in (access_change(DEFAULT_DATABASE, Access.KEEPS_SCHEMA), source_change(DEFAULT_DATABASE, SOURCE)):
+        for change in (access_change(DEFAULT_DATABASE, Access.FOLLOWED), source_change(DEFAULT_DATABASE, SOURCE)):
             with patch.object(databases, "BUILT_IN", ()):  # the clients work in the default database
                 assert run(self.simulation, change.sql, change.context) == []
 
