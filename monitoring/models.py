@@ -630,6 +630,9 @@ class StatementUsage(UsageRow):
     rows_read = models.BigIntegerField(default=0)
     latencies = models.JSONField(default=dict)
     slow_calls = models.JSONField(default=list)
+    plans = models.BigIntegerField(default=0)
+    planning_s = models.FloatField(default=0)
+    evaluators = models.JSONField(default=dict)
 
 
 class ShardUsage(UsageRow):

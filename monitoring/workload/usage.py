@@ -86,6 +86,7 @@ MERGES: dict[str, Callable[[Any, Any], Any]] = {
     "plan": lambda before, after: after or before,
     "latencies": merged_latencies,
     "slow_calls": _slowest,
+    "evaluators": lambda before, after: Counter(before) + Counter(after),
 }
 
 

@@ -34,7 +34,7 @@ from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import ReadMode
-from nodes.gateway.execution import isolation
+from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.ddl.online import OnlineChange
 from nodes.gateway.execution.ddl.schema_txn import wait_for_catalog
@@ -240,6 +240,9 @@ class OneShotRequest:
                 seed = self.request.statements[0].random_seed
                 raise SelectWrites(seed) if may_write else SelectLocks(seed)
             return await self._write(now_us)
+        while not catalog_ts and explain.adapt_to_isolation(self.request.statements[0], self.bound_statements[0]):
+            self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
+            self.bound_statements = await statements.plan(self.request.statements, now_us, self.user, self._deadline)
         if self._prefers_cache():
             # Only a gathered plan can read this node's copy of the table, and `in_pages` asks for such a plan.
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)

@@ -98,6 +98,10 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
     yield sample("txstore_transactions_open", len(gateway.reads.running), kind=RequestKind.READ)
     yield sample("txstore_transactions_open", len(gateway.attempts.running), kind=RequestKind.WRITE)
     yield sample("txstore_transactions_open", len(gateway.interactive.open), kind=RequestKind.INTERACTIVE)
+    for evaluator, count in gateway.statistics.evaluated.items():
+        yield sample("txstore_sql_statements_total", count, evaluator=evaluator)
+    yield sample("txstore_sql_plan_misses_total", gateway.statistics.plan_misses)
+    yield sample("txstore_sql_planning_seconds_total", gateway.statistics.planning_s)
     yield sample("txstore_sql_plans_total", gateway.statements.plans.misses)
     yield sample("txstore_sql_plans_cached", gateway.statements.plans.count())
     yield sample("txstore_disk_refuses_writes", int(bool(driver.disk.write_error)))

@@ -538,6 +538,7 @@ class Binder:
         bound.wanted_indexes = plan.wanted_indexes
         if plan.is_explained:
             bound.explain_format = plan.explain_format
+            bound.searched_table = plan.pushdown.table if isinstance(plan.pushdown, SearchPlan) else None
         return bound
 
     def takes_literals(self, texts: list[str]) -> bool:

@@ -35,6 +35,7 @@ from txstore.protocol.requests import (
     TimeSettings,
 )
 from txstore.protocol.roles import NAME_BYTES
+from txstore.protocol.workload import EvaluatedBy
 
 CLOCKS = 2  # the time of the statement, and then that of its transaction
 
@@ -579,6 +580,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
     explain_format: ExplainFormat = ExplainFormat.TEXT
+    searched_table: TableDef | None = None  # the one that its `fragments` search, if it is explained
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
     effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
@@ -595,6 +597,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     rows_by_table: dict[int, int] | None = None  # what a gathered run has scanned of the tables of these, by id
     matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
     discovered: GatherStatement | None = None  # `gathered` with all that the runs of its code have used
+    evaluator: EvaluatedBy = EvaluatedBy.GATEWAY  # of a statement with a `gathered` plan; known after its run
 
     def set_sender(self, context: StatementContext, application: str) -> None:
         """Notes under whom the statistics count it."""

@@ -32,6 +32,8 @@ class StatementTotals(msgspec.Struct, array_like=True):
     squares: float = 0.0
     shortest_s: float = float("inf")
     longest_s: float = 0.0
+    plans: int = 0  # as in `StatementCounts`
+    planning_s: float = 0.0
 
     @property
     def key(self) -> TotalsKey:

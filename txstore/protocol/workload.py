@@ -46,6 +46,16 @@ class RequestState(StrEnum):
     __repr__ = str.__repr__  # users see a plain string
 
 
+class EvaluatedBy(StrEnum):
+    """Says what has evaluated a statement (docs/architecture/sql.md)."""
+
+    SHARDS = "shards"
+    GATEWAY = "gateway"  # its event loop, by an inline plan
+    POSTGRES = "postgres"  # the embedded one, in a worker process
+
+    __repr__ = str.__repr__  # users see a plain string
+
+
 class ActiveRequest(msgspec.Struct, array_like=True):
     """A request or an open transaction at the gateway `node`. `statements` are its current or last ones, shortened.
 
@@ -133,6 +143,9 @@ class StatementCounts(msgspec.Struct, array_like=True):
     latencies: dict[int, int] = {}  # see `latency_bin`
     slow_calls: list[SlowCall] = []  # a period has only that of `longest_s`
     namespace: str = UNKNOWN_NAMESPACE  # identifies the database, whose name may pass to another one
+    plans: int = 0  # how often its node has had no plan for it, so that it has waited for one
+    planning_s: float = 0.0  # the time of these waits
+    evaluators: dict[EvaluatedBy, int] = {}  # its calls by what has evaluated them
 
 
 class ShardCounts(msgspec.Struct, array_like=True):

@@ -95,6 +95,8 @@ class ClusterTotals:
             total.calls += now.calls - before.calls
             total.rows += now.rows - before.rows
             total.total_s += now.total_s - before.total_s
+            total.plans += now.plans - before.plans
+            total.planning_s += now.planning_s - before.planning_s
             total.squares += now.squares - before.squares
             total.shortest_s = min(total.shortest_s, now.shortest_s)
             total.longest_s = max(total.longest_s, now.longest_s)
@@ -165,6 +167,9 @@ def _statement_row(totals: StatementTotals, database: str, question: ReadCluster
         "toplevel": True,
         "queryid": query_id_of(totals.text) if is_visible else None,
         "query": totals.text if is_visible else HIDDEN_QUERY,
+        "plans": totals.plans,
+        "total_plan_time": totals.planning_s * 1_000,
+        "mean_plan_time": totals.planning_s * 1_000 / max(totals.plans, 1),
         "calls": totals.calls,
         "rows": totals.rows,
         "total_exec_time": totals.total_s * 1_000,

@@ -654,16 +654,16 @@ class TxnSnapshotAccess:
 
     def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
         self._snapshot = snapshot
-        self._locking = locking
+        self.locking = locking
         # These are the locks that its reads would have taken, by shard, as (table, key, mode). `refresh` needs them.
         self._searched: dict[str, set[tuple[int, bytes, LockMode]]] = {}
 
     @property
     def catalog(self) -> PrivateCatalog | None:
-        return self._locking.catalog
+        return self.locking.catalog
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        self._locking.refuse_buffered(parts)
+        self.locking.refuse_buffered(parts)
         for shard, fragments in parts.items():
             ranges = [(lock.table, lock.key, lock.mode) for fragment in fragments for lock in fragment.locks]
             self._searched.setdefault(shard, set()).update(ranges)
@@ -686,7 +686,7 @@ class TxnSnapshotAccess:
         step: FragmentsByShard = {}
         for shard, position in own_places:
             step.setdefault(shard, []).append(replace(parts[shard][position], read_ts=self._snapshot.ts))
-        with_own_writes = await self._locking.run_on_latest(step, deadline)
+        with_own_writes = await self.locking.run_on_latest(step, deadline)
         answers = {shard: iter(decoded(encoded)) for shard, encoded in with_own_writes.items()}
         merged = {shard: decoded(rows[shard]) for shard in step}
         for shard, position in own_places:
@@ -698,7 +698,7 @@ class TxnSnapshotAccess:
 
         After a schema change all must, because no snapshot has that change either.
         """
-        return self._locking.catalog is not None or self._locking.has_written(shard, fragment)
+        return self.locking.catalog is not None or self.locking.has_written(shard, fragment)
 
     async def refresh(self, fresh: SnapshotAccess, deadline: int) -> None:
         """Raises `concurrent_update` unless all its reads would have found the same rows in the `fresh` snapshot."""

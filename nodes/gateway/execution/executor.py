@@ -43,6 +43,7 @@ from nodes.gateway.execution.effects import (
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.moving import MoveExecutor
+from nodes.gateway.execution.read_log import ReadLog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
@@ -57,6 +58,7 @@ from nodes.workers.tasks import results_too_large
 from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import Isolation, Result, Results, Statement
+from txstore.protocol.workload import EvaluatedBy
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode  # splits an encoded list without decoding its items
 
@@ -178,7 +180,7 @@ class Executor:
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
         reads.rely_on_plan(bound)
         reads.searches = self._searches
-        reads.log = [] if bound.is_explained else None
+        reads.log = ReadLog() if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
             due = access.set_constraints(*bound.constraints)
             fired = await self._fire_triggers(access, is_commit=False)
@@ -190,20 +192,22 @@ class Executor:
                 result = await self._gathered(reads, number, bound, gathered)
                 reads.record(bound.is_further_part)
                 bound.rows_read = reads.row_count
-                return [explain.gathered(reads, bound, result) if bound.is_explained else result]
+                return [await explain.gathered(self._gateway, reads, bound, result) if bound.is_explained else result]
+            bound.evaluator = EvaluatedBy.SHARDS
             self._gateway.statistics.record_access(bound.fragments.items())
             for fragment in list(bound.fragments.values())[:1]:
                 self._gateway.statistics.tables.record_fragment(fragment, 0)
         bound.rows_by_table = None  # the shards run it, so all rows are of its only table
         bound.matches_by_table = None
         if bound.is_explained:
-            return [await explain.direct(reads, bound, self._on_shards)]
+            return [await explain.direct(self._gateway, reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]
 
     async def _gathered(
         self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
     ) -> msgspec.Raw:
         """Runs a gathered statement with the executor for its kind, and returns its encoded Result."""
+        bound.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
         executor_class = GatherExecutor if gathered.page is None else PageExecutor
         executor_class = _OWN_EXECUTORS.get(bound.kind, executor_class)
         executor = executor_class(self._gateway, reads, number, bound, gathered, self._catalog_ts)
@@ -328,6 +332,8 @@ class Executor:
         bound_statements = run.bound_statements
         on_planned(bound_statements)
         self._recorded = []
+        if explain.adapt_to_isolation(run.statements[0], bound_statements[0]):
+            raise Restart(Reason.TOO_LARGE)
         run.search = isolation.choose_search(run.statements[0].isolation, bound_statements, run.abandoned)
         if run.search is Search.UNDER_LOCKS:
             return await self._under_locks(access, bound_statements)

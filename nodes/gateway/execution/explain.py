@@ -1,79 +1,224 @@
-"""Writes the result of EXPLAIN: what each shard was asked, what was gathered, and what PostgreSQL did with it.
+"""Writes the result of EXPLAIN: who evaluates the statement, what each shard was asked, and how many rows it has read.
 
-Even without ANALYZE, EXPLAIN runs a plain SELECT. It also evaluates a gathered write, but changes nothing. A statement
-that the shards would run under locks is only described.
-The formats other than TEXT have PostgreSQL's shape. Their top node is a custom scan with these `Steps`, and with
-PostgreSQL's plan below it. Tools take its `Plan Rows` for the size of the result, so that is the true number.
+Even without ANALYZE, EXPLAIN runs a plain SELECT, in the same way as the statement itself would run. A write changes
+nothing: it only searches its rows, or PostgreSQL evaluates it and the changes are dropped. An INSERT or a FOR UPDATE
+that the shards would run is only described.
+
+The formats other than TEXT have PostgreSQL's shape. Their top node is a custom scan with the lines as its `Steps`, and
+with PostgreSQL's plan below it. Tools take its `Plan Rows` for the size of the result, so that is the true number.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
 from html import escape
 from typing import Any
 
 import msgspec
 
+from nodes.gateway.dispatch.reads import ReadMode
+from nodes.gateway.execution import isolation
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.read_log import LoggedRead, key_path
+from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, decoded
+from nodes.gateway.failures.errors import StalePlan
 from nodes.sql.fragments import Fragment
-from nodes.sql.plan import EXPLAIN_COLUMNS, BoundStatement, ExplainFormat
+from nodes.sql.gather.reads import together
+from nodes.sql.plan import (
+    EXPLAIN_COLUMNS,
+    BoundStatement,
+    ExplainFormat,
+    InlineInsert,
+    InlineSelect,
+    InlineUpdate,
+    PlanKind,
+)
+from nodes.sql.row_counts import counted_rows, counting_fragment, search_of_write
+from nodes.sql.schema import TableDef
 from nodes.sql.values import types
-from txstore.protocol.requests import Result
+from txstore.errors import SnapshotTooOld
+from txstore.protocol.requests import Isolation, Result, Statement
+from txstore.protocol.workload import EvaluatedBy
 
 MAX_LINES = 500  # of the reads of a gathered statement
 MAX_CHARACTERS = 300  # of each piece of SQL
 
 
-def gathered(reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
-    """Explains a gathered statement: first its reads, and then PostgreSQL's plan.
+@dataclass
+class _Explanation:
+    """Holds what all formats show. `reads` is None if they have not run, or if the role may not see them.
 
-    `evaluated` is the encoded Result of PostgreSQL's own EXPLAIN.
+    `postgres_plan` is PostgreSQL's own plan in the JSON form, if it has evaluated the statement.
     """
-    lines = []
-    for read_plan, batches, micros in reads.log or ():
-        figures = f"rows={sum(batch.row_count for batch in batches)} time={micros / 1000:.3f} ms"
-        lines.append(f"Read {read_plan.table.local_name}, {read_plan.access_path} ({figures})")
-        for shard, fragments in read_plan.parts.items():
-            count = sum(batch.row_count for batch in batches if batch.shard == shard)
-            conditions = [_condition_text(fragment, read_plan.limit > 0) for fragment in fragments]
-            lines.append(f"  {shard}: {'; '.join(conditions)} (rows={count})")
+
+    evaluator: EvaluatedBy
+    lines: list[str]
+    reads: list[LoggedRead] | None
+    rows: int = 0
+    time_ms: float = 0.0
+    postgres_plan: dict[str, Any] = field(default_factory=dict)
+
+
+def adapt_to_isolation(statement: Statement, bound: BoundStatement) -> bool:
+    """Lets an explained statement take the way that its isolation level gives the statement itself. Returns whether it
+    must be planned again for that, `in_pages`.
+
+    EXPLAIN counts as a plain read. But below SERIALIZABLE, a statement that locks rows first searches a snapshot
+    (isolation.py), which neither a pushdown nor the inline plan of a SELECT can do.
+    """
+    if not bound.is_explained or statement.isolation is Isolation.SERIALIZABLE:
+        return False
+    if (gathered := bound.gathered) is not None:
+        locks_rows = any(scan.has_row_mark for scan in gathered.plan.scans)
+        if locks_rows and isinstance(gathered.plan.inline_plan, InlineSelect):
+            gathered.plan = msgspec.structs.replace(gathered.plan, inline_plan=None)
+    return not statement.in_pages and not _is_plain_read(bound) and isolation.locks_pushed_range(bound)
+
+
+def _is_plain_read(bound: BoundStatement) -> bool:
+    """Returns whether the shards can run all fragments of the statement at a snapshot."""
+    return all(fragment.snapshot_sql for fragment in bound.fragments.values())
+
+
+async def gathered(gateway: Services, reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
+    """Explains a gathered statement: first its reads, and then who has evaluated it.
+
+    If that was PostgreSQL, `evaluated` is the encoded Result of its own EXPLAIN.
+    """
+    assert bound.gathered is not None, "the statement is gathered"
+    logged = await _counted_reads(gateway, reads)
+    used = [read for read in logged or () if not read.is_abandoned]
+    lines = [line for read in used for line in _read_lines(read)][:MAX_LINES]
+    time_ms = sum([read.time_us for read in logged or ()]) / 1000
+    explanation = _Explanation(bound.evaluator, lines, logged, bound.row_count, time_ms)
+    # These plans find their rows by writing them, so PostgreSQL has stood in for them.
+    if isinstance(bound.gathered.plan.inline_plan, InlineInsert | InlineUpdate):
+        explanation.evaluator = EvaluatedBy.GATEWAY
+    if explanation.evaluator == EvaluatedBy.GATEWAY:
+        explanation.rows = bound.row_count if bound.evaluator == EvaluatedBy.GATEWAY else 0
+        lines.append(f"The gateway evaluates the {bound.kind.upper()} by its inline plan")
+        return _result(bound, explanation)
+    lines.append(f"PostgreSQL evaluates {reads.source}")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
-    lines = [*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}"]
     if bound.explain_format == ExplainFormat.TEXT:
-        return _result([*lines, *(f"  {line}" for (line,) in rows)])
-    (explained,) = msgspec.json.decode(rows[0][0])  # PostgreSQL's JSON is a list with one object
-    time_ms = explained["Execution Time"] + sum([micros for _, _, micros in reads.log or ()]) / 1000
-    return _document(bound, lines, int(explained["Plan"]["Actual Rows"]), time_ms, [explained["Plan"]])
+        lines += [f"  {line}" for (line,) in rows]
+    else:
+        (explained,) = msgspec.json.decode(rows[0][0])  # PostgreSQL's JSON is a list with one object
+        explanation.postgres_plan = explained["Plan"]
+        explanation.rows = int(explained["Plan"]["Actual Rows"])
+        explanation.time_ms += explained["Execution Time"]
+    return _result(bound, explanation)
 
 
 async def direct(
-    reads: ShardReads, bound: BoundStatement, run: Callable[[list[BoundStatement]], Awaitable[Rows]]
+    gateway: Services, reads: ShardReads, bound: BoundStatement, run: Callable[[list[BoundStatement]], Awaitable[Rows]]
 ) -> Result:
     """Explains a statement that the shards run themselves. If it is a plain read, `run` runs it for the counts."""
-    counts = {}
-    title = f"The shards run the {bound.kind.upper()}"
-    time_ms = 0.0
-    if all(fragment.snapshot_sql for fragment in bound.fragments.values()):
-        begun = reads.statements.clock_us()
+    assert reads.log is not None, "the statement is explained"
+    explanation = _Explanation(EvaluatedBy.SHARDS, [f"The shards run the {bound.kind.upper()}"], None)
+    lines = explanation.lines
+    read = None
+    if (table := bound.searched_table) is not None and bound.fragments:
+        read = LoggedRead(table.local_name, key_path(next(iter(bound.fragments.values()))))
+        lines[0] += f" on {read.table}, {read.access_path}"
+    begun_us = reads.statements.clock_us()
+    if _is_plain_read(bound):
         rows = await run([bound])
-        counts = {shard: f" (rows={decoded(encoded)[0].row_count})" for shard, encoded in rows.items()}
-        time_ms = (reads.statements.clock_us() - begun) / 1000
-        title += f" (time={time_ms:.3f} ms)"
+        if read is not None:
+            for shard, fragment in sorted(bound.fragments.items()):
+                answer = decoded(rows[f"s{shard}"])[0]
+                read.add(f"s{shard}", fragment, answer.row_count, answer)
         if bound.explain_format != ExplainFormat.TEXT:  # this counts the rows
             await reads.statements.merge([bound], rows, reads.user, reads.deadline)
-    lines = [
-        f"  s{shard}: {_short(fragment.sql)}{counts.get(f's{shard}', '')}"
-        for shard, fragment in sorted(bound.fragments.items())
-    ]
-    merge = [f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else []
-    lines = [title, *lines, *merge]
-    return (
-        _result(lines)
-        if bound.explain_format == ExplainFormat.TEXT
-        else _document(bound, lines, bound.row_count, time_ms, [])
-    )
+            explanation.rows = bound.row_count
+    elif table is not None and read is not None and bound.kind != PlanKind.SELECT:
+        await _search_for_write(gateway, reads, bound, table, read)
+    time_us = reads.statements.clock_us() - begun_us
+    explanation.time_ms = time_us / 1000
+    figures = {}
+    if read is not None and read.fragments:
+        read.time_us = time_us
+        reads.log.abandon()  # it may have tried an index first
+        reads.log.reads.append(read)
+        explanation.reads = await _counted_reads(gateway, reads)
+        lines[0] += f" ({_figures(read)})"
+        figures = {logged.shard: f" (rows={logged.rows} read={logged.rows_read})" for logged in read.fragments}
+    for shard, fragment in sorted(bound.fragments.items()):
+        lines.append(f"  s{shard}: {_short(fragment.sql)}{figures.get(f's{shard}', '')}")
+    if bound.merge.sql:
+        lines.append(f"The gateway merges their rows: {_short(bound.merge.sql)}")
+    return _result(bound, explanation)
+
+
+async def _search_for_write(
+    gateway: Services, reads: ShardReads, bound: BoundStatement, table: TableDef, read: LoggedRead
+) -> None:
+    """Has the shards count the rows that an UPDATE or a DELETE would find, and adds their answers to `read`."""
+    if (snapshot := _snapshot_for_counts(gateway, reads)) is None:
+        return
+    searches = {f"s{shard}": [search_of_write(fragment, table)] for shard, fragment in sorted(bound.fragments.items())}
+    rows = await snapshot.run(searches, reads.deadline)
+    for shard, (search,) in searches.items():
+        answer = decoded(rows[shard])[0]
+        read.add(shard, search, answer.rows[0][0], answer)
+
+
+def _snapshot_for_counts(gateway: Services, reads: ShardReads) -> SnapshotAccess | None:
+    """Returns the statement's snapshot, or a new one for a transaction. That is None if it has changed the schema."""
+    access = reads.access
+    if isinstance(access, SnapshotAccess):
+        return access
+    locking = access.locking if isinstance(access, TxnSnapshotAccess) else access
+    if not isinstance(locking, LockingAccess) or locking.catalog is not None:
+        return None
+    snapshot = SnapshotAccess(gateway.reads, reads.user)
+    snapshot.txn = locking.session.txn  # its waits may be part of a deadlock
+    snapshot.ts = locking.repeatable_ts
+    snapshot.mode = ReadMode.MULTI_ROUND
+    return snapshot
+
+
+async def _counted_reads(gateway: Services, reads: ShardReads) -> list[LoggedRead] | None:
+    """Returns the logged reads, with exact counts of the rows that the shards have looked at (row_counts.py).
+
+    The shards' estimates stay if no snapshot has the statement's tables.
+    """
+    if reads.log is None:
+        return None
+    if (snapshot := _snapshot_for_counts(gateway, reads)) is None:
+        return reads.log.reads
+    for read in reads.log.reads:
+        with suppress(StalePlan, SnapshotTooOld):
+            parts = together([{logged.shard: [counting_fragment(logged.fragment)]} for logged in read.fragments])
+            by_shard = await snapshot.run(parts, reads.deadline) if parts else {}
+            answers = {shard: iter(decoded(encoded)) for shard, encoded in by_shard.items()}
+            for logged in read.fragments:
+                # A snapshot lacks the rows that a transaction has written itself.
+                logged.rows_read = max(counted_rows(next(answers[logged.shard])), logged.rows)
+    return reads.log.reads
+
+
+def _read_lines(read: LoggedRead) -> list[str]:
+    """Returns the line of one read, followed by a line for each of its shards."""
+    lines = [f"Read {read.table}, {read.access_path} ({_figures(read)})"]
+    for shard in dict.fromkeys([logged.shard for logged in read.fragments]):
+        of_shard = [logged for logged in read.fragments if logged.shard == shard]
+        conditions = "; ".join([_condition_text(logged.fragment, read.has_limit) for logged in of_shard])
+        rows = sum([logged.rows for logged in of_shard])
+        rows_read = sum([logged.rows_read for logged in of_shard])
+        lines.append(f"  {shard}: {conditions} (rows={rows} read={rows_read})")
+    return lines
+
+
+def _figures(read: LoggedRead) -> str:
+    estimate = "" if read.estimated_rows is None else f" estimated={round(read.estimated_rows)}"
+    time = f" time={read.time_us / 1000:.3f} ms" if read.fragments else ""
+    return f"rows={read.rows}{estimate} read={read.rows_read}{time}"
 
 
 def _condition_text(fragment: Fragment, has_limit: bool) -> str:
@@ -90,26 +235,48 @@ def _short(sql: str) -> str:
     return sql if len(sql) <= MAX_CHARACTERS else f"{sql[:MAX_CHARACTERS]}…"
 
 
-def _result(lines: list[str]) -> Result:
-    """Returns the result for the format TEXT, with one row for each line."""
-    return Result(list(EXPLAIN_COLUMNS[ExplainFormat.TEXT]), [[line] for line in lines], len(lines))
-
-
-def _document(bound: BoundStatement, steps: list[str], rows: int, time_ms: float, plans: list[Any]) -> Result:
-    """Returns the result for JSON, YAML or XML. `plans` has PostgreSQL's plan, or is empty for a direct statement."""
-    top: dict[str, Any] = {"Node Type": "Custom Scan", "Custom Plan Provider": "txstore", "Plan Rows": rows}
-    top |= {key: plans[0][key] if plans else 0 for key in ("Startup Cost", "Total Cost", "Plan Width")}
-    top |= {"Actual Startup Time": time_ms, "Actual Total Time": time_ms, "Actual Rows": rows, "Actual Loops": 1}
-    top["Steps"] = steps
-    if plans:
-        top["Plans"] = [{"Parent Relationship": "Outer", **plan} for plan in plans]
-    query = {"Plan": top, "Execution Time": time_ms}
+def _result(bound: BoundStatement, explanation: _Explanation) -> Result:
+    """Returns the result in the statement's format. The format TEXT has one row for each line."""
+    lines = explanation.lines
+    if explanation.reads is not None:
+        abandoned = sum([read.rows_read for read in explanation.reads if read.is_abandoned])
+        in_vain = f", of these {abandoned} in a way that was given up" if abandoned else ""
+        lines = [*lines, f"Rows read: {sum([read.rows_read for read in explanation.reads])}{in_vain}"]
+    (column,) = EXPLAIN_COLUMNS[bound.explain_format]
+    if bound.explain_format == ExplainFormat.TEXT:
+        return Result([column], [[line] for line in lines], len(lines))
+    query = {"Plan": _top_node(explanation, lines), "Execution Time": explanation.time_ms}
     if bound.explain_format == ExplainFormat.XML:
         text = f'<explain xmlns="http://www.postgresql.org/2009/explain">{_xml("Query", query)}</explain>'
     else:  # JSON is YAML too
         text = msgspec.json.format(msgspec.json.encode([query])).decode()
-    (column,) = EXPLAIN_COLUMNS[bound.explain_format]
     return Result([column], [[text if bound.as_text else types.result_parser(column.type)(text)]], 1)
+
+
+def _top_node(explanation: _Explanation, lines: list[str]) -> dict[str, Any]:
+    """Returns the custom scan in the JSON form."""
+    rows = explanation.rows
+    time_ms = explanation.time_ms
+    top: dict[str, Any] = {"Node Type": "Custom Scan", "Custom Plan Provider": "txstore", "Plan Rows": rows}
+    top |= {key: explanation.postgres_plan.get(key, 0) for key in ("Startup Cost", "Total Cost", "Plan Width")}
+    top |= {"Actual Startup Time": time_ms, "Actual Total Time": time_ms, "Actual Rows": rows, "Actual Loops": 1}
+    top["Evaluator"] = explanation.evaluator
+    if explanation.reads is not None:
+        top["Rows Read"] = sum([read.rows_read for read in explanation.reads])
+        top["Reads"] = [_read_node(read) for read in explanation.reads[:MAX_LINES] if not read.is_abandoned]
+    top["Steps"] = lines
+    if explanation.postgres_plan:
+        top["Plans"] = [{"Parent Relationship": "Outer", **explanation.postgres_plan}]
+    return top
+
+
+def _read_node(read: LoggedRead) -> dict[str, Any]:
+    node: dict[str, Any] = {"Relation Name": read.table, "Access Path": read.access_path}
+    if read.index:
+        node["Index Name"] = read.index
+    if read.estimated_rows is not None:
+        node["Plan Rows"] = round(read.estimated_rows)
+    return node | {"Actual Rows": read.rows, "Rows Read": read.rows_read, "Actual Total Time": read.time_us / 1000}
 
 
 def _xml(key: str, value: Any) -> str:

@@ -254,6 +254,8 @@ class GatherExecutor:
         for stored, row_count in zip(self._plan.tables, outcome.cached_rows_read, strict=False):
             reads.row_count += row_count
             reads.scanned[stored.table.id] = row_count
+            if reads.log is not None:
+                reads.log.add_cached(stored.table, row_count)
             if stored.table.id in reads.rows_by_table:
                 reads.rows_by_table[stored.table.id] += row_count
         return outcome

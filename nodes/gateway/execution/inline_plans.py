@@ -34,6 +34,7 @@ from nodes.storage.merge import merge
 from txstore.errors import ConstraintViolation, SnapshotTooOld, StoreError, internal_error
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import Result
+from txstore.protocol.workload import EvaluatedBy
 
 SAVEPOINT = "inline plan".ljust(64)  # no client can use so long a name
 # A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
@@ -55,7 +56,9 @@ async def run_inline_plan(
     run = await finished_run(gateway, reads, context, bound, gathered)
     if run is None:
         return None
-    result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, ShardRows(run.result, run.row_count))))
+    bound.evaluator = EvaluatedBy.GATEWAY
+    returned = ShardRows([] if bound.is_explained else run.result, run.row_count)
+    result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, returned)))
     return GatherResult(result, run.row_count, checks=run.checks, effects=bound.effects)
 
 
@@ -63,7 +66,9 @@ async def finished_run(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> PlanRun | None:
     """Works like `run_inline_plan`, but returns the finished run, whose rows are not encoded."""
-    plan = None if bound.is_explained or gathered.page is not None else gathered.plan.inline_plan
+    plan = None if gathered.page is not None else gathered.plan.inline_plan
+    if bound.is_explained and not isinstance(plan, InlineSelect):  # it must not write, so it only searches
+        plan = plan.search if isinstance(plan, InlineChange) else None
     access = reads.access
     # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). An inline
     # SELECT cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may
@@ -153,7 +158,10 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
             while parts:
+                begun_us = 0 if reads.log is None else reads.statements.clock_us()
                 answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
+                if reads.log is not None:
+                    reads.log.add_round(run.gathered.plan, parts, answers, reads.statements.clock_us() - begun_us)
                 for shard, fragments in parts.items() if reads.rows_by_table else ():
                     for fragment, answer in zip(fragments, answers[shard], strict=False):
                         if fragment.tables:

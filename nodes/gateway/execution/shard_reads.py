@@ -19,6 +19,7 @@ import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
 from nodes.gateway.execution.access import LatestAccess, LockingAccess, ShardAccess
+from nodes.gateway.execution.read_log import ReadLog
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.gateway.failures.errors import table_changed
 from nodes.postgres.execution.exclusion import CheckExclusion
@@ -134,7 +135,7 @@ class TablePages:
 class ShardReads:
     """Runs the rounds of one statement, and has a shard check the (id, version) pairs that it relies on.
 
-    `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
+    `log` records the reads for EXPLAIN, and is None for all other statements. `touched` has one fragment for each
     table id and shard, for the statistics; it is a write if there was one. `scanned` has the rows by table id that it
     has read without a key, and `searched` the ids that it has read by key.
     """
@@ -144,7 +145,7 @@ class ShardReads:
         self.access = access
         self.user = user
         self.deadline = deadline
-        self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
+        self.log: ReadLog | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
         self.rows_by_table: dict[int, int] = {}  # is shared with `BoundStatement.rows_by_table`
@@ -208,7 +209,8 @@ class ShardReads:
     def start_over(self) -> None:
         """Forgets the earlier rounds, which may have failed, been undone, or used another snapshot."""
         self._unvalidated = self._entries
-        self.log = None if self.log is None else []
+        if self.log is not None:
+            self.log.abandon()
 
     async def validate_plan(self) -> None:
         """Makes sure that a shard has checked the plan, with a round of its own if necessary. Raises StalePlan.
@@ -340,11 +342,11 @@ class ShardReads:
             self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
             if self.rows_by_table and plan.index is None:
                 self.count_matches(plan.table.id, sum(counts))
+            if self.log is not None:
+                self.log.add_plan(plan, [response for _, response in answered], self.statements.clock_us() - begun)
             # A fragment without a limit stops after `max_rows` + 1 rows, so it may have left some out.
             if not plan.limit and 0 < plan.context.max_rows < max(counts, default=0):
                 raise too_many_rows([plan.table])
-            if self.log is not None:
-                self.log.append((plan, batches, self.statements.clock_us() - begun))
             results.append(await self._truncate(plan, batches))
         return results
 

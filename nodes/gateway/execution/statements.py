@@ -328,8 +328,10 @@ class StatementProcessor:
             work.templates = [
                 position for position, statement in enumerate(statements) if plans.wants_template(statement, catalog)
             ]
+        begun_us = self.clock_us()
         prepared: PreparedRequest = await self.in_worker(work, user, deadline)
         prepared.unpack()
+        self.statistics.record_planning(statements, prepared, user, (self.clock_us() - begun_us) / 1e6)
         for number, plan in prepared.plans.items():
             plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
         for number, plan in prepared.templates.items():

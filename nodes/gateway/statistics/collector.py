@@ -25,17 +25,19 @@ from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.messages import LockWaited
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import INTENTION_MODES
-from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, WantedIndex
+from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, PreparedRequest, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
 from txstore.protocol import ids
+from txstore.protocol.requests import Statement
 from txstore.protocol.roles import FIRST_USER, SET_PRIVILEGES, SET_ROLES
 from txstore.protocol.workload import (
     OTHER_STATEMENTS,
     PROBE_USER,
     SEVERAL_APPLICATIONS,
     SYSTEM_PREFIX,
+    EvaluatedBy,
     KeyCounts,
     LoopCounts,
     ScanCounts,
@@ -71,7 +73,8 @@ class StatementStatistics:
     """Collects the counts of the open period, and keeps the closed periods.
 
     `current` maps each transaction to the statements that it runs now, so that lock waits find their text. `totals`
-    has the cumulative counters of the same runs.
+    has the cumulative counters of the same runs. `evaluated`, `plan_misses` and `planning_s` count the statements of
+    clients since the node's start, for the metrics.
     """
 
     def __init__(
@@ -85,6 +88,9 @@ class StatementStatistics:
     ) -> None:
         self.totals = totals
         self.current: dict[bytes, list[BoundStatement]] = {}
+        self.evaluated = dict.fromkeys(EvaluatedBy, 0)
+        self.plan_misses = 0
+        self.planning_s = 0.0
         self._node = node
         self.tables = TableCounters(table_of)
         self._period_id = boot << 32  # of the last closed period; the numbers keep rising after a restart
@@ -123,8 +129,12 @@ class StatementStatistics:
                 continue
             share_s = max(seconds, 0.0) / len(bound_statements)
             counts.total_s += share_s
+            evaluator = bound.evaluator
+            if bound.gathered is None:
+                evaluator = EvaluatedBy.POSTGRES if bound.kind == PlanKind.DDL else EvaluatedBy.SHARDS
             if not bound.is_further_part:
                 counts.calls += 1
+                counts.evaluators[evaluator] = counts.evaluators.get(evaluator, 0) + 1
                 number = latency_bin(share_s)
                 counts.latencies[number] = counts.latencies.get(number, 0) + 1
             if bound.outline and counts.text != OTHER_STATEMENTS:
@@ -139,6 +149,7 @@ class StatementStatistics:
                 counts.rows_read += rows_read
                 if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
                     self.totals.record_run(bound, share_s, rows_read)
+                    self.evaluated[evaluator] += not bound.is_further_part
                 # Only an application's own calls on its tables can get advice.
                 if bound.outline and not (counts.is_own or bound.is_explained):
                     if bound.wanted_indexes and not bound.is_further_part:
@@ -157,6 +168,25 @@ class StatementStatistics:
                 self.record_access(bound.fragments.items())
                 if bound.fragments and not is_failed:
                     self.tables.record_fragment(next(iter(bound.fragments.values())), bound.rows_read)
+
+    def record_planning(
+        self, statements: list[Statement], prepared: PreparedRequest, user: int, seconds: float
+    ) -> None:
+        """Counts the plans of a request that has waited so long for a worker, because the node lacked one of them."""
+        numbers = [number for number in range(len(prepared.bound_statements)) if number not in prepared.same_plan_as]
+        for number in numbers:
+            # A client may have a text described before it runs it, and that is when it is planned.
+            bound = replace(prepared.bound_statements[number], description=None)
+            bound.set_sender(statements[number].context, statements[number].application)
+            if (counts := self._counts(bound, user)) is None:
+                continue
+            share_s = max(seconds, 0.0) / len(numbers)
+            counts.plans += 1
+            counts.planning_s += share_s
+            if not self._is_own(bound, user):
+                self.totals.record_planning(bound, share_s)
+                self.plan_misses += 1
+                self.planning_s += share_s
 
     def record_end(self, bound: BoundStatement, user: int, error: StoreError | None) -> None:
         """Counts the end of the transaction that has run `bound`, unless it is an SQL session's, which does that."""

@@ -61,6 +61,13 @@ class CumulativeCounters:
         if seconds > totals.longest_s:
             totals.longest_s = seconds
 
+    def record_planning(self, bound: BoundStatement, seconds: float) -> None:
+        """Counts a plan that was made for a statement."""
+        key = (bound.namespace, bound.role_id, bound.generic_text or bound.text)
+        totals = self._statements.get(key) or self._add_statement(key)
+        totals.plans += 1
+        totals.planning_s += seconds
+
     def record_end(self, database_name: str, is_committed: bool) -> None:
         """Counts a client's transaction. A statement outside a block is one."""
         if (database := self._database(database_name)) is not None:

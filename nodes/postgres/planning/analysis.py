@@ -219,7 +219,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported(_ANALYZED_WRITE)
         plan.changed = []
-    elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
+    if plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)

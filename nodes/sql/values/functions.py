@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from itertools import count
 from typing import Any
 
 import apsw
@@ -46,6 +47,8 @@ CONSTANT_TIME = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_mod
 _MAX_BYTES = {"pg_varchar": 64 << 10}  # it only copies its argument, and every write of a VARCHAR(n) calls it
 _MAX_BYTES |= {"pg_fold": -1}  # it may wait for PostgreSQL
 TRUSTED = "pg_trusted()"  # see `register`
+COUNT_ROW = "count_row"  # these two advance a counter and return it (nodes/sql/row_counts.py)
+ROWS_COUNTED = "rows_counted"
 
 _local = threading.local()
 
@@ -59,6 +62,10 @@ def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Call
     """
     register_scalars(connection, budget)
     connection.create_scalar_function(TRUSTED.removesuffix("()"), skips_checks, 0, deterministic=True)
+    counter = count(1)
+    # SQLite optimizes a query less if its conditions have a function that is not declared deterministic.
+    connection.create_scalar_function(COUNT_ROW, lambda *_: next(counter), 1, deterministic=True)
+    connection.create_scalar_function(ROWS_COUNTED, lambda *_: next(counter), 0)
     for state, aggregates in (
         (doubles.ExactSum, doubles.AGGREGATES),
         (numerics.NumericAccumulator, numerics.AGGREGATES),

@@ -74,7 +74,7 @@ class Commits(TransactionTestCase):
         order = Order.objects.create(email="bob@example.com")
         with transaction.atomic():
             assert Order.objects.select_for_update().get(pk=order.pk) == order
-        assert order.line_set.explain().count("\n") == 1
+        assert order.line_set.explain().count("\n  s") == 1
 
     def test_python_in_a_migration_changes_rows_and_the_schema(self) -> None:
         def forwards(_: object, editor: Any) -> None:
