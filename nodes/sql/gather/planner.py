@@ -19,6 +19,7 @@ from nodes.sql import tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.gather.transitivity import add_implied_equalities
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey
 from nodes.sql.privileges import ROLES_ENTRY, Roles
@@ -89,6 +90,8 @@ class GatherPlanner:
             # Without any condition for the shards, the gateway would fetch the whole table.
             if plan.scans and not plan.scans[0].conjuncts:
                 collector.add_whole_filter(writes[0]["lefttree"])
+        if not plan.skip_locked_scans:
+            add_implied_equalities(plan)
         plan.rounds = rounds_of(plan, collector.covered)
         self._add_projections(statement["permInfos"] or [])
 

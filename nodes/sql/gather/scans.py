@@ -5,8 +5,9 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 
 1. A scan needs only the rows that pass its filter.
 2. A join on `x.a = y.b` needs only those rows of x whose `a` is among the gathered `y.b`, if it discards the rows of
-   x's side that match nothing. No LIMIT, window or DISTINCT ON may lie between the join and x.
-3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop.
+   x's side that match nothing. lineage.py says what may lie between the join and x.
+3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop, and for
+   `y.b IN (SELECT x.a …)` anywhere in an expression (subqueries.py).
 4. EXISTS over a whole table needs one row, and so does the min or the max of a column with integers or times.
 5. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
 6. A subquery whose columns have effects, such as `nextval`, computes them for all its rows. So no join, min, max or
@@ -16,75 +17,36 @@ For example, `orders JOIN lines ON lines.order_id = orders.id WHERE orders.id = 
 of `orders` to the id $1, and rule 2 that of `lines` to the ids of the gathered orders. planner.py decides which scan is
 read first.
 
-The plan is a tree of dicts (nodes/sql/tree.py). Its `rtable`, the *range table*, lists the statement's relations, to
-which other nodes refer by numbers from 1. The `lefttree` of a node is its outer input, and the `righttree` its inner
-one.
+*Invariant*: each restriction leaves the answer as it is, whichever rows the other scans have. So the restrictions can
+be combined in any order of the reads, and it does no harm that all scans of a table see each other's rows.
+
+The plan's `rtable`, the *range table*, lists the statement's relations, to which other nodes refer by numbers from 1.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
 from nodes.sql import tree
+from nodes.sql.gather.lineage import DISCARDED, DRIVING, JOINS, ROW_BY_ROW, SIDES, ColumnSource, Lineage, strip_relabel
+from nodes.sql.gather.subqueries import searched_columns, subplans_in
 from nodes.sql.locks import LockMode, WaitPolicy
 from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
 from nodes.sql.schema import TEXT, TableDef
-from nodes.sql.tree import CmdType, JoinType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
+from nodes.sql.tree import CmdType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 
-# A plan's variables refer to its two inputs by these numbers, which are PostgreSQL's OUTER_VAR and INNER_VAR.
-OUTER = "-2"
-INNER = "-1"
-SIDES = {OUTER: "lefttree", INNER: "righttree"}
-JOINS = ("NESTLOOP", "HASHJOIN", "MERGEJOIN")
-# A join discards the rows of these sides that match nothing.
-_DISCARDED: dict[JoinType, tuple[str, ...]] = {
-    JoinType.JOIN_INNER: (OUTER, INNER),
-    JoinType.JOIN_LEFT: (INNER,),
-    JoinType.JOIN_FULL: (),
-    JoinType.JOIN_RIGHT: (OUTER,),
-    JoinType.JOIN_SEMI: (OUTER, INNER),
-    JoinType.JOIN_ANTI: (INNER,),
-    JoinType.JOIN_RIGHT_SEMI: (OUTER, INNER),
-    JoinType.JOIN_RIGHT_ANTI: (OUTER,),
-}
-# The rows of a driving side give their results one by one, independent of each other.
-_DRIVING: dict[JoinType, tuple[str, ...]] = {
-    JoinType.JOIN_INNER: (OUTER, INNER),
-    JoinType.JOIN_LEFT: (OUTER,),
-    JoinType.JOIN_FULL: (),
-    JoinType.JOIN_RIGHT: (INNER,),
-    JoinType.JOIN_SEMI: (OUTER,),
-    JoinType.JOIN_ANTI: (OUTER,),
-    JoinType.JOIN_RIGHT_SEMI: (INNER,),
-    JoinType.JOIN_RIGHT_ANTI: (INNER,),
-}
-# These nodes treat each row of their inputs by itself, so a row that is left out changes no other one.
-_ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
-_PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
-# `OidResolver.function` puts a dot in front of the name of a user's function, and any of these may have effects.
-_MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
 # These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
 _TEXT_EQUALS = "98"
 _VALUE_SUBLINKS = (SubLinkType.ROWCOMPARE_SUBLINK, SubLinkType.EXPR_SUBLINK, SubLinkType.ARRAY_SUBLINK)
-
-
-@dataclass(frozen=True)
-class ColumnSource:
-    """Says which column of which scan a variable comes from, and whether rule 2 may restrict that scan."""
-
-    scan: int
-    column: int
-    may_restrict: bool = True
 
 
 @dataclass
@@ -102,12 +64,12 @@ class ScanCollector:
     table_of: Callable[[str], tuple[int, TableDef] | None]
     scans: list[Scan] = field(default_factory=list)
     covered: set[int] = field(default_factory=set)
-    _tables: list[TableDef] = field(default_factory=list)  # of each scan
-    _positions: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
+    lineage: Lineage = field(init=False)
     _rt_indexes: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
     _visited: set[int] = field(default_factory=set)  # the numbers of subplans
-    _extremes: dict[int, ColumnSource] = field(default_factory=dict)  # by the identity of a min or max
-    _effects_below: dict[int, bool] = field(default_factory=dict)  # by the identity of a plan node
+
+    def __post_init__(self) -> None:
+        self.lineage = Lineage(self.statement, self.names)
 
     def collect(self) -> None:
         """Fills `scans` from the whole plan, including the subplans to which no visited node refers."""
@@ -125,85 +87,37 @@ class ScanCollector:
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, params)
             if initial["subLinkType"] == SubLinkType.EXISTS_SUBLINK and self._is_unfiltered(plan):
-                self.scans[self._positions[id(plan)]].first_by = []
+                self.scans[self.lineage.positions[id(plan)]].first_by = []
             if initial["subLinkType"] in _VALUE_SUBLINKS:
-                origins = [self._origin(plan, target["expr"]) for target in plan["targetlist"]]
+                origins = [self.lineage.origin(plan, target["expr"]) for target in plan["targetlist"]]
                 params = _bind_params(params, initial["setParam"], origins)
         self._add_scan(node, params)
         for name in ("lefttree", "righttree", "subplan", "appendplans", "mergeplans"):
             # A nested loop passes values of its outer row to its inner side.
             if name == "righttree" and (nest_params := node.get("nestParams")):
-                origins = [self._origin(node, param["paramval"]) for param in nest_params]
+                origins = [self.lineage.origin(node, param["paramval"]) for param in nest_params]
                 params = _bind_params(params, [param["paramno"] for param in nest_params], origins)
             for child in [node[name]] if isinstance(node.get(name), dict) else node.get(name) or ():
                 self._visit(child, params)
-        if node[""] in JOINS and not self._has_effects_below(node):
+        if node[""] in JOINS and not self.lineage.has_effects_below(node):
             self._add_join(node)
         is_ungrouped_aggregate = node[""] == "AGG" and node["numCols"] == "0" and not node["groupingSets"]
-        if is_ungrouped_aggregate and not self._has_effects_below(node):
+        if is_ungrouped_aggregate and not self.lineage.has_effects_below(node):
             self._add_extremes(node)
         # A subquery within the node's expressions gets values of the current row as parameters.
         exprs = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
-        subplans = [expr for expr in tree.walk(exprs) if expr[""] == "SUBPLAN"] if self.statement["subplans"] else []
-        for subplan in subplans:
-            origins = [self._origin(node, argument) for argument in subplan["args"] or ()]
+        for subplan, guards in subplans_in(exprs) if self.statement["subplans"] else ():
+            origins = [self.lineage.origin(node, argument) for argument in subplan["args"] or ()]
             self._visit_subplan(subplan, _bind_params(params, subplan["parParam"], origins))
+            for target, source in searched_columns(self.lineage, node, subplan, guards, params):
+                self._link_column(target, source)
 
     def _visit_subplan(self, sub: Node, params: dict[str, ColumnSource]) -> Node:
         """Visits the plan to which a SUBPLAN node refers, and returns it."""
-        plan: Node = self.statement["subplans"][int(sub["plan_id"]) - 1]
+        plan = self.lineage.plan_of(sub)
         self._visited.add(int(sub["plan_id"]))
         self._visit(plan, params)
         return plan
-
-    def _origin(self, node: Node, expression: Node) -> ColumnSource | None:
-        """Follows a variable of `node` down to its scan. Returns None unless the expression is a scan's column."""
-        variable = _strip_relabel(expression)
-        # Numbers below 1 mean the whole row or a system column. A min or a max may have a scan of its own (rule 4).
-        if variable[""] != "VAR" or int(variable["varattno"]) < 1:
-            return self._extremes.get(id(variable))
-        position = int(variable["varattno"]) - 1
-        if node[""] == "SEQSCAN" and id(node) in self._positions:
-            number = self._positions[id(node)]
-            return ColumnSource(number, self._tables[number].visible[position])
-        below = node.get("subplan") or (variable["varno"] in SIDES and node[SIDES[variable["varno"]]])
-        if node[""] == "CTESCAN":
-            below = self.statement["subplans"][int(node["ctePlanId"]) - 1]
-        if not below or node[""] not in _PASS_THROUGH or node.get("groupingSets"):
-            return None
-        origin = self._origin(below, below["targetlist"][position]["expr"])
-        if origin is None or node[""] in _ROW_BY_ROW:
-            return origin
-        # The texts of one group may differ if they are compared by a folding.
-        if node[""] in ("AGG", "GROUP") and not any(
-            map(self._folding, node["grpOperators"] or (), node["grpCollations"] or (), strict=False)
-        ):
-            return origin  # a grouped column takes whole groups with it
-        return ColumnSource(origin.scan, origin.column, may_restrict=False)
-
-    # -- rule 6
-
-    def _has_effects_below(self, node: Node) -> bool:
-        """Returns whether any node below this one computes a column by a function that may have effects."""
-        if id(node) not in self._effects_below:
-            inputs = [node.get(name) for name in ("lefttree", "righttree", "subplan")]
-            inputs += node.get("appendplans") or node.get("mergeplans") or []
-            self._effects_below[id(node)] = any(
-                self._calls_with_effects(below["targetlist"] or []) or self._has_effects_below(below)
-                for below in inputs
-                if below
-            )
-        return self._effects_below[id(node)]
-
-    def _calls_with_effects(self, nodes: list[Node]) -> bool:
-        for node in tree.walk(nodes):
-            if node[""] == "FUNCEXPR" and _MAY_HAVE_EFFECTS.match(self.names.function(node["funcid"])):
-                return True
-            if node[""] == "SUBPLAN" and self._calls_with_effects(
-                [self.statement["subplans"][int(node["plan_id"]) - 1]]
-            ):
-                return True
-        return False
 
     # -- rules 1 and 3
 
@@ -228,9 +142,9 @@ class ScanCollector:
                 )
                 scan.writes = scan.writes or mark["strength"] in EXCLUSIVE_STRENGTHS
                 scan.wait = WAITS[mark["waitPolicy"]]
-        self._positions[id(node)] = len(self.scans)
+        self.lineage.positions[id(node)] = len(self.scans)
         self.scans.append(scan)
-        self._tables.append(table)
+        self.lineage.tables.append(table)
         self._rt_indexes.append(int(rt_index))
         scope = expressions.Scope(self.names, table, self.parameters, rt_index)
         for part in expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
@@ -243,10 +157,10 @@ class ScanCollector:
 
     def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
-        if not self._is_equality(part):
+        if not self.lineage.is_equality(part):
             return
         for row_side, value_side in (part["args"], part["args"][::-1]):
-            operand = _strip_relabel(
+            operand = strip_relabel(
                 value_side["arg"] if value_side[""] == "ARRAYCOERCEEXPR" and _is_relabelled(value_side) else value_side
             )
             if operand[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and value_side is part["args"][1]:
@@ -265,11 +179,11 @@ class ScanCollector:
         If that is a plain scan, PostgreSQL tests each row. So the shards may do that instead, even with conditions that
         can fail.
         """
-        if node[""] != "SEQSCAN" or id(node) not in self._positions:
+        if node[""] != "SEQSCAN" or id(node) not in self.lineage.positions:
             return
-        number = self._positions[id(node)]
+        number = self.lineage.positions[id(node)]
         scan = self.scans[number]
-        scope = expressions.Scope(self.names, self._tables[number], self.parameters, node["scanrelid"])
+        scope = expressions.Scope(self.names, self.lineage.tables[number], self.parameters, node["scanrelid"])
         with suppress(expressions.Untranslatable):
             parts = expressions.conjuncts(node["qual"])
             if parts:
@@ -283,48 +197,41 @@ class ScanCollector:
         clauses = [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
         for part in [clause for clause in expressions.conjuncts(clauses) if clause[""] == "OPEXPR"]:
             folding = self._equality_folding(part)
-            for operand, partner in (part["args"], part["args"][::-1]) if folding or self._is_equality(part) else ():
-                side = _strip_relabel(operand).get("varno")
-                target = self._origin(node, operand)
-                is_discarded = side in _DISCARDED[node["jointype"]] and side != _strip_relabel(partner).get("varno")
-                if not is_discarded or target is None or not target.may_restrict:
+            for operand, partner in (
+                (part["args"], part["args"][::-1]) if folding or self.lineage.is_equality(part) else ()
+            ):
+                side = strip_relabel(operand).get("varno")
+                if side not in DISCARDED[node["jointype"]] or side == strip_relabel(partner).get("varno"):
                     continue
-                if folding:
-                    self._link_folded(target, folding, self._origin(node, partner))
-                else:
-                    item = expressions.Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
-                    self._link(self.scans[target.scan], item, self._origin(node, partner))
+                source = self.lineage.origin(node, partner)
+                for target in self.lineage.restrictable(node, operand):
+                    if folding:
+                        self._link_folded(target, folding, source)
+                    else:
+                        self._link_column(target, source)
 
-    def _is_equality(self, part: Node) -> bool:
-        """Returns whether the condition is `=` or `= ANY` under a deterministic collation."""
-        is_comparison = part[""] == "OPEXPR" or (part[""] == "SCALARARRAYOPEXPR" and part["useOr"] == "true")
-        return (
-            is_comparison
-            and self.names.operator(part["opno"]) == "="
-            and self.names.collation(part["inputcollid"]).is_deterministic
-        )
+    def _link_column(self, target: ColumnSource, source: ColumnSource | None) -> None:
+        """Does what `_link` does, for a plain column."""
+        item = expressions.Scope(self.names, self.lineage.tables[target.scan], 0).column_at(target.column)
+        self._link(self.scans[target.scan], item, source)
 
     def _link(self, scan: Scan, item: expressions.TypedExpr, source: ColumnSource | None) -> None:
         """Restricts `item` in `scan` to the values of the `source` column, if the engine can compare the two."""
         if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
             return
-        if types.family(self._tables[source.scan].columns[source.column].type) == types.family(item.type):
+        if types.family(self.lineage.tables[source.scan].columns[source.column].type) == types.family(item.type):
             scan.equal.append(
                 EqualityFilter(item.compared, item.type, item.column, source=(source.scan, source.column))
             )
 
     # -- rules 1 to 3 for CITEXT and nondeterministic collations (values/collations.py)
 
-    def _folding(self, operator: str, collation: str) -> str:
-        """Returns the folding by which the operator compares under the collation, or "". Both arguments are ids."""
-        return expressions.folding(self.names, self.names.operand_type(operator), collation)
-
     def _equality_folding(self, part: Node) -> str:
         """Returns the folding if the condition is an equality of texts that need one, or else ""."""
         if part[""] != "OPEXPR" and part.get("useOr") != "true":
             return ""
         is_text = part["opno"] == _TEXT_EQUALS or self.names.operator(part["opno"]) == f"{collations.CITEXT}.="
-        return self._folding(part["opno"], part["inputcollid"]) if is_text else ""
+        return self.lineage.folding(part["opno"], part["inputcollid"]) if is_text else ""
 
     def _add_folded(self, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
         """Adds the filter for a conjunct that compares a column with values under a folding."""
@@ -333,7 +240,7 @@ class ScanCollector:
         is_list = part[""] != "OPEXPR"
         (column, value) = map(_as_text, part["args"])
         column, value = (column, value) if is_list or column[""] == "VAR" else (value, column)
-        if (target := self._origin(node, column)) is None:
+        if (target := self.lineage.origin(node, column)) is None:
             return
         if value.get("paramkind") == ParamKind.PARAM_EXEC:
             self._link_folded(target, folding, params.get(value["paramid"]))
@@ -357,17 +264,17 @@ class ScanCollector:
         if source is not None:
             equal = self._folded_filter(target, folding)
             equal.source = source.scan, source.column
-            if types.family(self._tables[source.scan].columns[source.column].type) == types.family(equal.type):
+            if types.family(self.lineage.tables[source.scan].columns[source.column].type) == types.family(equal.type):
                 self.scans[target.scan].equal.append(equal)
 
     def _folded_filter(self, target: ColumnSource, folding: str) -> EqualityFilter:
-        column = self._tables[target.scan].columns[target.column]
+        column = self.lineage.tables[target.scan].columns[target.column]
         return EqualityFilter(collations.folded_sql(folding, column.sql), column.type, -1, folding=folding)
 
     # -- rule 4
 
     def _is_unfiltered(self, node: Node) -> bool:
-        return node[""] == "SEQSCAN" and id(node) in self._positions and not node["qual"]
+        return node[""] == "SEQSCAN" and id(node) in self.lineage.positions and not node["qual"]
 
     def _add_extremes(self, node: Node) -> None:
         """Gives each aggregate a scan of one row, if all of them are a min or a max of an integer or a time."""
@@ -377,24 +284,27 @@ class ScanCollector:
         keys = [key for call in calls if (key := self._extreme_key(node, call))]
         if not self._is_unfiltered(node["lefttree"]) or len(keys) < len(calls):
             return
-        number = self._positions[id(node["lefttree"])]
+        number = self.lineage.positions[id(node["lefttree"])]
         for call, key in zip(calls, keys, strict=True):
             # A scan has only one order, so another order needs another scan of the table.
             if self.scans[number].first_by not in (None, [key]):
                 self.scans.append(Scan(self.scans[number].table))
-                self._tables.append(self._tables[number])
+                self.lineage.tables.append(self.lineage.tables[number])
                 self._rt_indexes.append(self._rt_indexes[number])
                 number = len(self.scans) - 1
             self.scans[number].first_by = [key]
-            self._extremes[id(call)] = ColumnSource(number, key.column, may_restrict=False)
+            self.lineage.extremes[id(call)] = ColumnSource(number, key.column, may_restrict=False)
 
     def _extreme_key(self, node: Node, call: Node) -> SortKey | None:
         """Returns the order whose first row answers the aggregate `call`, or None if there is none."""
         name = self.names.function(call["aggfnoid"])
         if name not in ("min", "max") or call["aggfilter"] or len(call["args"]) != 1:
             return None
-        origin = self._origin(node, call["args"][0]["expr"])
-        if origin is None or self._tables[origin.scan].columns[origin.column].type not in types.STORED_AS_INTEGERS:
+        origin = self.lineage.origin(node, call["args"][0]["expr"])
+        if (
+            origin is None
+            or self.lineage.tables[origin.scan].columns[origin.column].type not in types.STORED_AS_INTEGERS
+        ):
             return None
         return SortKey(origin.column, name == "max", False)
 
@@ -424,7 +334,7 @@ class ScanCollector:
             if scan.wait == WaitPolicy.SKIP_LOCKED or not any(
                 key <= joined_columns | fixed_columns and key & joined_columns for key in unique_keys
             ):
-                feature = f"SKIP LOCKED in a statement that also reads other rows of {self._tables[number].name}"
+                feature = f"SKIP LOCKED in a statement that also reads other rows of {self.lineage.tables[number].name}"
                 raise NotSupported(f"{feature}: find the locked rows again by a unique key, or use two statements")
             self.covered.add(number)
         # A scan that takes its values from a covered one takes them from `skipping` instead.
@@ -469,7 +379,9 @@ class ScanCollector:
         scan = min(scans, key=self._rt_indexes.__getitem__)
         sorted_columns = [key.column for key in order]
         tie_breakers = [
-            SortKey(column, False, False) for column in self._tables[scan].primary_key if column not in sorted_columns
+            SortKey(column, False, False)
+            for column in self.lineage.tables[scan].primary_key
+            if column not in sorted_columns
         ]
         return PagedScan(scan, order + tie_breakers) if is_full_order or not tie_breakers else None
 
@@ -479,7 +391,7 @@ class ScanCollector:
         node = top
         while node[""] in _KEEPING_ORDER and (below := node.get("subplan") or node["lefttree"]):
             node = below
-        if node[""] == "SORT" and self._has_effects_below(node):
+        if node[""] == "SORT" and self.lineage.has_effects_below(node):
             return [], [], False
         if node[""] == "SORT":
             scan, order = self._order(node)
@@ -508,13 +420,13 @@ class ScanCollector:
         order = []
         fields = (sort[name] for name in ("sortColIdx", "sortOperators", "collations", "nullsFirst"))
         for position, operator, collation, nulls_first in zip(*fields, strict=True):
-            origin = self._origin(sort, sort["targetlist"][int(position) - 1]["expr"])
+            origin = self.lineage.origin(sort, sort["targetlist"][int(position) - 1]["expr"])
             if origin is not None and scan not in (-1, origin.scan):
                 origin = self._as_column_of(scan, origin)
             if origin is None or scan not in (-1, origin.scan) or not self.names.collation(collation).is_bytewise:
                 break
             sign = self.names.operator(operator)
-            column = self._tables[origin.scan].columns[origin.column]
+            column = self.lineage.tables[origin.scan].columns[origin.column]
             if sign not in ("<", ">") or column.type not in types.NATIVE.values():
                 break
             scan = origin.scan
@@ -527,27 +439,20 @@ class ScanCollector:
         In `a LEFT JOIN b`, that is the scan of a. It is not that of b, where each part would yield the rows of a that
         have no partner in it.
         """
-        if node[""] == "SEQSCAN" and id(node) in self._positions:
-            number = self._positions[id(node)]
+        if node[""] == "SEQSCAN" and id(node) in self.lineage.positions:
+            number = self.lineage.positions[id(node)]
             scans_of_table = {
                 other_number for other_number, scan in enumerate(self.scans) if scan.table == self.scans[number].table
             }
             return [number] if scans_of_table - self.covered == {number} else []
         if node[""] in JOINS:
-            return [driver for side in _DRIVING[node["jointype"]] for driver in self.drivers(node[SIDES[side]])]
+            return [driver for side in DRIVING[node["jointype"]] for driver in self.drivers(node[SIDES[side]])]
         below = node.get("subplan") or node["lefttree"]
-        return self.drivers(below) if below and node[""] in _ROW_BY_ROW and "SORT" not in node[""] else []
+        return self.drivers(below) if below and node[""] in ROW_BY_ROW and "SORT" not in node[""] else []
 
 
 # These fields of a plan node hold other plans, and not expressions.
 _CHILDREN = frozenset(("lefttree", "righttree", "subplan", "appendplans", "mergeplans", "initPlan"))
-
-
-def _strip_relabel(expression: Node) -> Node:
-    """Skips the casts that change nothing. One to CHAR or OID changes how values compare."""
-    while expression[""] == "RELABELTYPE" and int(expression["resulttype"]) in types.NATIVE:
-        expression = expression["arg"]
-    return expression
 
 
 def _as_text(node: Node) -> Node:
@@ -566,7 +471,7 @@ def _has_one_value(equal: EqualityFilter) -> bool:
 
 def _is_relabelled(coercion: Node) -> bool:
     """Returns whether the cast of an array leaves its elements as they are."""
-    return bool(_strip_relabel(coercion["elemexpr"])[""] == "CASETESTEXPR")
+    return bool(strip_relabel(coercion["elemexpr"])[""] == "CASETESTEXPR")
 
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:

@@ -1,0 +1,74 @@
+"""Tests that the keys of one table restrict the scans of others, and only where that leaves the answer as it is."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.nodes.sql import tracker
+
+FEW = 100
+MINE = "SELECT id FROM tickets AS t WHERE owner = 5 AND"
+RANKED = "SELECT *, rank() OVER (PARTITION BY {} ORDER BY id) AS place FROM notes"
+NARROW = [
+    f"{MINE} (due < 0 OR id IN (SELECT ticket FROM notes))",
+    f"{MINE} (due < 0 OR (id, team) IN (SELECT ticket, words FROM notes))",
+    f"{MINE} (due < 0 OR EXISTS (SELECT 1 FROM notes WHERE ticket = t.id LIMIT 1))",
+    f"{MINE} (due < 0 OR NOT EXISTS (SELECT FROM notes AS n JOIN watchers AS w ON w.id = n.id WHERE n.ticket = t.id))",
+    f"{MINE} id NOT IN (SELECT ticket FROM watchers)",
+    f"{MINE} id NOT IN (SELECT ticket FROM notes WHERE ticket IS NOT NULL)",
+    f"{MINE} NOT (parent IN (SELECT ticket FROM watchers) AND parent IS NOT NULL)",
+    f"{MINE} id NOT IN (SELECT ticket FROM watchers GROUP BY ticket HAVING count(*) > 1)",
+    f"{MINE} id NOT IN (SELECT ticket FROM watchers UNION SELECT id FROM notes)",
+    f"{MINE} id IN (SELECT ticket FROM watchers UNION ALL SELECT ticket FROM notes)",
+    f"{MINE} id IN (SELECT ticket FROM watchers EXCEPT SELECT 5)",
+    "SELECT id, id IN (SELECT ticket FROM watchers) FROM tickets ORDER BY id LIMIT 3",
+    "SELECT (SELECT max(name) FROM teams WHERE t.id IN (SELECT ticket FROM notes)) FROM tickets AS t WHERE id = 4",
+    f"SELECT n.* FROM tickets AS t JOIN ({RANKED.format('ticket')}) AS n ON n.ticket = t.id WHERE owner = 5",
+    """SELECT n.* FROM tickets AS t LEFT JOIN (SELECT DISTINCT ON (ticket) * FROM notes ORDER BY ticket, id DESC) AS n
+        ON n.ticket = t.id WHERE owner = 5""",
+]
+# Each of these would change its answer if its subquery had only the rows with the outer keys.
+WHOLE = [
+    f"{MINE} id NOT IN (SELECT ticket FROM notes)",
+    f"{MINE} id NOT IN (SELECT w.ticket FROM notes AS n LEFT JOIN watchers AS w ON w.id = n.id + 1)",
+    f"{MINE} id NOT IN (SELECT ticket FROM watchers UNION ALL SELECT ticket FROM notes)",
+    f"{MINE} (id, team) NOT IN (SELECT ticket, words FROM notes)",
+    f"{MINE} parent NOT IN (SELECT ticket FROM watchers)",
+    f"{MINE} NOT (parent IN (SELECT ticket FROM watchers) AND due IS NOT NULL)",
+    f"{MINE} (due < 0 OR id IN (SELECT ticket FROM notes ORDER BY id DESC LIMIT 2))",
+    f"{MINE} (due < 0 OR id > ANY (SELECT ticket FROM notes))",
+    f"{MINE} (id IN (SELECT ticket FROM notes)) IS NULL",
+    "SELECT m.id IN (SELECT ticket FROM watchers) FROM tickets AS t LEFT JOIN teams AS m ON m.id = t.id WHERE t.id = 5",
+    "SELECT (SELECT id FROM teams WHERE id = 9) IN (SELECT ticket FROM watchers) FROM tickets WHERE id = 5",
+    f"SELECT n.* FROM tickets AS t JOIN ({RANKED.format('words')}) AS n ON n.ticket = t.id WHERE owner = 5",
+    """SELECT n.* FROM tickets AS t JOIN (SELECT DISTINCT ON (words) * FROM notes ORDER BY words, id) AS n
+        ON n.ticket = t.id WHERE owner = 5""",
+]
+
+
+@pytest.fixture(scope="module")
+def databases(nodes):
+    tracker.create(pair := nodes("event loop"))
+    return pair
+
+
+@pytest.mark.parametrize("sql", NARROW)
+def test_the_keys_of_a_table_restrict_its_subquery(databases, sql):
+    tracker.compare(databases, sql)
+    assert tracker.rows_read(databases.ours, sql) < FEW
+
+
+@pytest.mark.parametrize("sql", WHOLE)
+def test_a_subquery_keeps_the_other_rows_that_decide_its_result(databases, sql):
+    tracker.compare(databases, sql)
+
+
+def test_a_list_of_keys_restricts_the_table_that_is_joined_by_them(databases):
+    sql = "SELECT t.id, n.id FROM tickets AS t LEFT JOIN notes AS n ON n.ticket = t.id WHERE t.id = ANY($1)"
+    tracker.compare(databases, sql, [[3, 4, 900]])
+    tracker.compare(databases, sql.replace("t.id = ANY($1)", "n.ticket IS NULL AND t.id IN (3, 900)"))
+    # The notes cannot be searched by their words, but they are found by the watchers, which the tickets lead to.
+    chain = """SELECT t.id, w.id FROM tickets AS t JOIN notes AS n ON n.words = t.id
+        JOIN watchers AS w ON w.ticket = n.words AND w.id = n.id WHERE t.due = 14"""
+    tracker.compare(databases, chain)
+    assert tracker.rows_read(databases.ours, chain) < FEW
