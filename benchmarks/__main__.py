@@ -1,4 +1,5 @@
-"""Compares txstore with PostgreSQL. It begins with a Django shop and pgbench (`shop/`), which run only once.
+"""Compares txstore with PostgreSQL. It begins with real applications, the shapes of their statements, a Django shop and
+pgbench (`applications/`, `shapes/`, `shop/`), which run only once.
 
 Then it compares cross-shard transfers with psycopg's two-phase commit over two PostgreSQL servers. It uses the Python
 client, REST and the SQL server, and also measures idle cost and startup time.
@@ -12,20 +13,20 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import shutil
 import statistics
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
 from benchmarks import (
     against,
+    applications,
     atomic,
     contended,
     drivers,
@@ -40,7 +41,9 @@ from benchmarks import (
     queries,
     report,
     rest,
+    shapes,
     shop,
+    sides,
     startup,
     store,
 )
@@ -102,7 +105,12 @@ METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "large-tables": large_tables.measure,
     "connections": drivers.measure,
 }
-NAMES = [*SUBJECTS, *METRICS]
+# These do too, but they run only once, and print their own tables.
+WORKLOADS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
+    **{name: partial(applications.measure, name) for name in applications.NAMES},
+    "shapes": shapes.measure,
+}
+NAMES = [*WORKLOADS, *SUBJECTS, *METRICS]
 # The key says whether the subject's nodes are compiled. Peers have None.
 BUILD_NOTES = {
     True: ", by compiled nodes",
@@ -127,9 +135,12 @@ class BenchmarkRun:
             rounds = against.compare(self.directory, self.options)
             self.metrics = [{"subject": f"against {self.options.against}"} | figures for figures in rounds]
             return
+        for name in WORKLOADS:
+            if name in self.options.only:
+                self._read_metrics(1, name)
         if "shop" in self.options.only:
             print(shop.tables(self._read_metrics(1, "shop")), flush=True)
-        only = [name for name in self.options.only if name != "shop"]
+        only = [name for name in self.options.only if name not in (*WORKLOADS, "shop")]
         for round_no in range(1, self.options.rounds + 1):
             for name in only:
                 if name in SUBJECTS:
@@ -142,7 +153,7 @@ class BenchmarkRun:
 
     def _read_metrics(self, round_no: int, name: str) -> dict[str, Any]:
         with self._directory(f"{name}-{round_no}") as directory:
-            metrics = METRICS[name](directory, self.options)
+            metrics = (WORKLOADS | METRICS)[name](directory, self.options)
         self.metrics.append({"round": round_no, "subject": name} | metrics)
         return metrics
 
@@ -245,23 +256,17 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, default=Path("build/bench.json"))
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
     parser.add_argument("--assert", dest="enforce", action=argparse.BooleanOptionalAction, default=True)
+    # The applications and the shapes have commands of their own, in which these are options.
+    parser.set_defaults(commit=None, peer_only=False, checks_rows=True, tours=applications.TOURS, flows="")
     return parser.parse_args()
 
 
 def main() -> int:
     options = parse()
-    machine.require_disk(options.directory)
-    os.umask(0o022)  # PostgreSQL's user must be able to enter our directories
-    directory = Path(tempfile.mkdtemp(prefix="txstore-bench-", dir=options.directory))
-    directory.chmod(0o755)
-    run = BenchmarkRun(directory, options)
-    result: dict[str, Any] = {"at": datetime.now(UTC).isoformat(), "machine": machine.describe(directory)}
-    try:
+    with sides.scratch(options.directory) as directory:
+        run = BenchmarkRun(directory, options)
+        result: dict[str, Any] = {"at": datetime.now(UTC).isoformat(), "machine": machine.describe(directory)}
         run.run_rounds()
-    except BaseException:
-        print(f"the data and logs of this run are kept in {directory}")
-        raise
-    shutil.rmtree(directory, ignore_errors=True)
     rates = report.medians(run.points)
     verdicts = report.verdicts(run.pairs, run.metrics)
     result |= {

@@ -45,6 +45,19 @@ RATIO_TARGETS = (
     RatioTarget("sql-transfers", "standby-transfers", 0.6),
 )
 LIMIT_TARGETS = (
+    LimitTarget("pretix", "repeated_median", 3.0, "x", "pretix's median repeated flow, over PostgreSQL's time"),
+    *(
+        target
+        for name in ("pretix", "wagtail")
+        for target in (
+            LimitTarget(name, "failed", 0, "flows", f"failures and different responses in {name}"),
+            LimitTarget(name, "plan_hits", 99.0, "%", f"{name}'s statements that find their plan", is_minimum=True),
+            LimitTarget(name, "rows_within", 98.0, "%", f"{name}'s statements that read few rows", is_minimum=True),
+        )
+    ),
+    LimitTarget("shapes", "mean", 6.0, "x", "the shapes' geometric mean, over PostgreSQL's time"),
+    LimitTarget("shapes", "worst", 20.0, "x", "the slowest shape, over PostgreSQL's time"),
+    LimitTarget("shapes", "rows_within", 100.0, "%", "the shapes that read few rows", is_minimum=True),
     LimitTarget("shop", "latency", 1.9, "x", "the shop's operations, over PostgreSQL's time"),
     LimitTarget("shop", "mix", 0.5, "x", "the shop's mix, over PostgreSQL's rate", is_minimum=True),
     LimitTarget("shop", "select_simple", 0.15, "x", "simple select-only, over PostgreSQL's rate", is_minimum=True),
@@ -115,7 +128,9 @@ def verdicts(pairs: list[dict[str, Any]], metrics: list[dict[str, Any]]) -> list
         if measured:
             found.append(_ratio_verdict(each, measured))
     for target in LIMIT_TARGETS:
-        values = [each[target.metric] for each in metrics if each["subject"] == target.subject]
+        values = [
+            each[target.metric] for each in metrics if each["subject"] == target.subject and target.metric in each
+        ]
         if values:
             worst, bound = (min(values), "least") if target.is_minimum else (max(values), "most")
             met = worst >= target.threshold if target.is_minimum else worst <= target.threshold

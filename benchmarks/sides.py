@@ -7,7 +7,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +17,9 @@ from psycopg.conninfo import make_conninfo
 from benchmarks import against, machine
 from benchmarks.footprint import LauncherProcess
 from benchmarks.postgres import PostgresServer, Standby
+from benchmarks.shop import role
 from tests.support.cluster import ROOT
+from tests.support.waiting import eventually
 
 NAMES = ("txstore", "PostgreSQL")
 STANDBYS = 2
@@ -44,7 +46,15 @@ class Sides:
         self.up.stop()
         self.up.data_dir.constants_file.write_text("table_cache_rows = 1_000_000_000\n")
         self.up.start_up()
+        # Just after its start, the SQL server may tell a role with only GRANTs to try again.
+        eventually(lambda: _accepts(make_conninfo(self.dsns[0], **role.CREDENTIALS)))
         self.analyze()
+
+
+def _accepts(dsn: str) -> bool:
+    with suppress(psycopg.OperationalError), psycopg.connect(dsn):
+        return True
+    return False
 
 
 @contextmanager
@@ -79,8 +89,8 @@ def create_database(server: PostgresServer, name: str) -> str:
     return make_conninfo(server.dsn, dbname=name)
 
 
-def add_options(parser: argparse.ArgumentParser, rows: int) -> None:
-    parser.add_argument("--rows", type=int, default=rows, help="about how many rows the database gets")
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--rows", type=int, default=100_000, help="about how many rows the database gets")
     parser.add_argument("--commit", help="run the nodes of this commit; the counters and the rows read are left out")
     parser.add_argument("--peer-only", action="store_true", help="run plain PostgreSQL as both sides")
     parser.add_argument("--no-rows", dest="checks_rows", action="store_false", help="do not check the rows read")

@@ -13,7 +13,7 @@ from benchmarks.applications.shared.touring import MAX_TOURS
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.applications", description=__doc__)
     parser.add_argument("names", nargs="*", choices=applications.NAMES, help="all, if none is named")
-    sides.add_options(parser, rows=100_000)
+    sides.add_options(parser)
     parser.add_argument("--tours", type=int, choices=range(2, MAX_TOURS), default=applications.TOURS, metavar="N")
     parser.add_argument("--flows", default="", metavar="REGEX", help="run only these flows; many need their log-in")
     parser.add_argument("--prepare", action="store_true", help="only install the applications and generate their data")

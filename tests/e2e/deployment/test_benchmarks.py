@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks import loadgen, machine, pairs, postgres, report
+from benchmarks import applications, loadgen, machine, pairs, postgres, report
 from benchmarks.__main__ import METRICS, SUBJECTS
 from tests.support.waiting import TIMEOUT_S
 
@@ -77,10 +77,14 @@ def test_a_figure_is_evaluated_by_its_worst_round() -> None:
         ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
         ("shop", "report"): 3, ("shop", "bulk_create"): 2, ("shop", "pgbench_init"): 8,
         ("large-tables", "first_ratio"): 5, ("large-tables", "repeated_ratio"): 3,
+        ("pretix", "repeated_median"): 3, ("pretix", "failed"): 0, ("pretix", "plan_hits"): 99,
+        ("pretix", "rows_within"): 98, ("wagtail", "failed"): 0, ("wagtail", "plan_hits"): 99,
+        ("wagtail", "rows_within"): 98, ("shapes", "mean"): 6, ("shapes", "worst"): 20, ("shapes", "rows_within"): 100,
     }  # fmt: skip
     for (subject, figure), target in targets.items():
         blank = {other: limit for (of, other), limit in targets.items() if of == subject}
-        worse = -0.1 if figure in ("mix", "select_simple", "select_prepared", "tpcb_simple") else 0.1
+        minima = ("mix", "select_simple", "select_prepared", "tpcb_simple", "plan_hits", "rows_within")
+        worse = -0.1 if figure in minima else 0.1
         for worst, met in ((target, True), (target + worse, False)):
             rounds = [{"subject": subject, **blank, figure: value} for value in (target - worse, worst, target)]
             found = {verdict["figure"]: verdict["met"] for verdict in report.verdicts([], rounds)}
@@ -114,9 +118,9 @@ def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) ->
 
 @pytest.mark.alone
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
-    saved, output = smoke_run(tmp_path / "bench.json", "--pairs", "0", "--only", *METRICS)
+    saved, output = smoke_run(tmp_path / "bench.json", "--pairs", "0", "--only", "shapes", *METRICS)
     assert output.index("| pgbench TPC-B, prepared") < output.index("round 1"), "the shop comes first"
-    assert len(saved["verdicts"]) == len(report.LIMIT_TARGETS)
+    assert len(saved["verdicts"]) == sum(target.subject not in applications.NAMES for target in report.LIMIT_TARGETS)
     (up,) = [figure for figure in saved["figures"] if figure["subject"] == "up"]
     assert set(up["mb"]) == {"supervisor", "n1", "n2", "n3", "web", "pgwire", "backups", "worker", "beat"}
     assert all(mb > 5 for mb in up["mb"].values())

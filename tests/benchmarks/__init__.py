@@ -1,0 +1,1 @@
+"""Tests how the benchmarks compute their figures."""
