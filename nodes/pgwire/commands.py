@@ -18,6 +18,7 @@ import msgspec
 from nodes.grammar import Syntax, by_keywords, syntax_of
 from nodes.lru import LruCache
 from nodes.pgwire.errors import sql_error
+from nodes.sql.binding import check_parameter_count
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.comments import uncommented, without_comments
@@ -25,7 +26,6 @@ from txstore.protocol.lexer import Token, is_long_string, split_literals, split_
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
 MAX_COMMENT_CHARACTERS = 1_000  # a command keeps this much of its leading comment
-MAX_PARAMETERS = 32_000
 MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call of a session function
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
@@ -289,8 +289,6 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
     )
     may_run_in_session = kind == CommandKind.UTILITY or (calls_session and kind != CommandKind.DDL)
     kept_tokens = tokens if may_run_in_session else [mark for mark in tokens if mark.text[0] == "$"]
-    if len(kept_tokens) > MAX_TOKENS:
-        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if may_run_in_session else 'parameter marks'}")
     # The positions of the kept tokens must count from the start of the statement.
     rebased = tuple([Token(word, first - start, end - start) for word, first, end in kept_tokens])
     # In these statements, `$1` is an argument of what they define, and no parameter that the client binds.
@@ -298,8 +296,12 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
     placeholders = tuple(
         [candidate for candidate in rebased if PARAMETER.fullmatch(candidate.text) and not has_arguments]
     )
+    count = max([int(placeholder.text[1:]) for placeholder in placeholders], default=0)
+    check_parameter_count(count)
+    if len(kept_tokens) > MAX_TOKENS:
+        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if may_run_in_session else 'parameter marks'}")
     words = set(keywords)
-    command = SqlCommand(
+    return SqlCommand(
         sql,
         offset + start,
         kind,
@@ -310,7 +312,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
         has_lasting_call=(may_run_in_session and any(word.strip('"') in _LASTING_FUNCTIONS for word in words))
         or not _SIGNALS.isdisjoint(words),
-        count=max([int(placeholder.text[1:]) for placeholder in placeholders], default=0),
+        count=count,
         is_concurrent=syntax.is_concurrent,
         is_malformed=syntax.is_malformed,
         locks_rows=syntax.locks_rows,
@@ -319,9 +321,6 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         reads_session_views=(kind, keywords[0]) == (CommandKind.READ, "select")
         and not _SESSION_VIEWS.isdisjoint(words),
     )
-    if command.count > MAX_PARAMETERS:
-        raise sql_error("42P02", f"there is no parameter ${command.count}")
-    return command
 
 
 def _parsed(sql: str, keywords: list[str], start: int, may_parse: bool) -> Syntax:

@@ -67,6 +67,13 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     return f"({current} UNION ALL {history})"
 
 
+def check_parameter_count(count: int, statement: int = -1) -> None:
+    """Raises TooLarge if the statement with this number has more parameters than the engine takes."""
+    if count > MAX_PARAMETERS:
+        message = f"a statement has at most {MAX_PARAMETERS} parameters: pass many values as one array"
+        raise TooLarge(message, statement=statement)
+
+
 class ParameterEncoder:
     """Checks a statement's parameters, and appends the times of the statement and of its transaction.
 

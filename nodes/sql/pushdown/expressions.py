@@ -30,6 +30,9 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import TimeSettings, Value
 
 MAX_DEPTH = 100  # the engine limits the depth of an expression
+MAX_CHAIN = 20  # `joined` splits a longer list of operands in halves
+OPERANDS_PER_LEVEL = 4  # a chain nests its first operand deeper, so this many of them count as one level of MAX_DEPTH
+MAX_SPLIT_CONJUNCTS = 100  # see `joined`
 MAX_SQL_LENGTH = 100_000  # an expression that repeats its operands could double the text at each level
 NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
 CLOCK_POSITIONS = {"statement_timestamp": 0, "now": 1, "current_timestamp": 1}  # after the parameters
@@ -37,6 +40,8 @@ LISTED_TYPES = (*types.INTEGERS, *types.TEXTS, UUID)  # an IN list of these may 
 
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 _NUMBERED = re.compile(r"\?(\d+)")
+# This matches the start of a condition that compares columns with values, such as `("id" = ` or `("a", "b") IN `.
+_COLUMN_COMPARISON = re.compile(r'\(?(?:"[^"]*+"|k\d+)(?:, "[^"]*+")*+\)? (?:=|[<>]=?|IN) ')
 _INTERVAL = "1186"  # the id of that type
 _FIRST_DERIVED_TYPE = 10_000  # no domain has a lower id
 # Each kind of node has the collation of its result in one of these fields.
@@ -154,11 +159,23 @@ def _may_fold(items: Sequence[TypedExpr], deciding: Value = None) -> bool:
 
 
 def joined(keyword: str, items: Sequence[str]) -> str:
-    """Joins the items with an operator such as AND, in a balanced way, so that a long list does not exceed the engine's
-    depth.
+    """Joins the items with an operator such as AND, so that a long list does not exceed the engine's depth.
+
+    SQLite splits a WHERE at its ANDs, and joins the parts in one chain again when it moves them into a subquery, such
+    as that of a snapshot. So of many conjuncts it sees only those that may bound a key. A unary plus hides the rest.
     """
-    if len(items) > 20:
-        items = [joined(keyword, items[: len(items) // 2]), joined(keyword, items[len(items) // 2 :])]
+    if keyword != "AND" or len(items) <= MAX_SPLIT_CONJUNCTS:
+        return _balanced(keyword, items)
+    by_comparison = {match[0]: item for item in items if (match := _COLUMN_COMPARISON.match(item))}
+    bounds = list(by_comparison.values())[-MAX_SPLIT_CONJUNCTS:]
+    shown = set(bounds)
+    hidden = [item for item in items if item not in shown]
+    return _balanced(keyword, [*bounds, f"(+({_balanced(keyword, hidden or ['1'])}))"])
+
+
+def _balanced(keyword: str, items: Sequence[str]) -> str:
+    if len(items) > MAX_CHAIN:
+        items = [_balanced(keyword, items[: len(items) // 2]), _balanced(keyword, items[len(items) // 2 :])]
     return items[0] if len(items) == 1 else f"({f' {keyword} '.join(items)})"
 
 
@@ -174,9 +191,23 @@ def shard_sql(sql: str) -> ShardSql:
 
 def conjuncts(node: Node | list[Node] | None) -> list[Node]:
     """Splits a condition at its top-level ANDs."""
-    if isinstance(node, dict):
-        return conjuncts(node["args"]) if node[""] == "BOOLEXPR" and node["boolop"] == "and" else [node]
-    return [part for condition in node or () for part in conjuncts(condition)]
+    return operands_of("and", [node] if isinstance(node, dict) else node or [])
+
+
+def operands_of(operator: str, conditions: list[Node]) -> list[Node]:
+    """Splits the conditions at each "and" or each "or", in their order.
+
+    It uses no recursion, because PostgreSQL nests one level deeper for each row of `(a, b) IN ((1, 2), …)`.
+    """
+    operands = []
+    pending = conditions[::-1]
+    while pending:
+        node = pending.pop()
+        if node[""] == "BOOLEXPR" and node["boolop"] == operator:
+            pending += node["args"][::-1]
+        else:
+            operands.append(node)
+    return operands
 
 
 class Scope:
@@ -441,9 +472,16 @@ class Scope:
 
     def _boolean(self, node: Node) -> TypedExpr:
         """Translates AND, OR and NOT."""
-        items = [self.translate(argument) for argument in node["args"]]
         if node["boolop"] == "not":
-            return derived(BOOLEAN, f"(NOT {items[0].sql})", *items)
+            negated = self.translate(node["args"][0])
+            return derived(BOOLEAN, f"(NOT {negated.sql})", negated)
+        operands = operands_of(node["boolop"], node["args"])
+        levels = min(len(operands), MAX_CHAIN) // OPERANDS_PER_LEVEL
+        self._depth += levels
+        try:
+            items = [self.translate(operand) for operand in operands]
+        finally:
+            self._depth -= levels
         # True decides an OR, and false decides an AND.
         decides = int(node["boolop"] == "or")
         may_fold = _may_fold(items, decides)
