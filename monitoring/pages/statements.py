@@ -21,12 +21,16 @@ from monitoring.viewers import visibility_of
 from monitoring.workload import statements
 from monitoring.workload.statements import Figures, Selection
 from txstore.protocol.visibility import EVERYTHING
+from txstore.protocol.workload import EvaluatedBy
 
 PAGE_SIZE = 25
+MANY_PLANS = 20  # each node plans a text once after its start, and after a schema change
 ORDERS = {
     "total_s": "Total time", "calls": "Calls", "mean_s": "Mean", "p99_s": "p99", "longest_s": "Longest",
     "rows_read": "Rows read", "rows": "Returned", "lock_wait_s": "Lock waits", "aborts": "Aborts",
+    "planning_s": "Planning",
 }  # fmt: skip
+EVALUATORS = {EvaluatedBy.SHARDS: "shards", EvaluatedBy.GATEWAY: "gateway", EvaluatedBy.POSTGRES: "PostgreSQL"}
 TRENDS = {"calls": "Calls", "p50_s": "Median", "p99_s": "p99"}
 SENDER = ("application", "role", "is_own")
 
@@ -76,11 +80,28 @@ def statements_page(request: HttpRequest) -> HttpResponse:
     page = Paginator(statements.ranked(rows, order), PAGE_SIZE).get_page(request.GET.get("page"))
     if order not in statements.PERCENTILES:
         statements.add_percentiles(list(page), selection)
+    _add_planning(list(page), selection)
     for row in page:
         row["id"] = statements.statement_id(row["database"], row["text"])
     hint = "Text or fingerprint" if is_reader else "Fingerprint"
     content = {"page": page, "order": order, "orders": ORDERS, "search": hint}
     return render_page(request, "monitoring/statements", "Statements", period | content)
+
+
+def _add_planning(rows: list[Figures], selection: Selection) -> None:
+    """Adds the texts `evaluator` and `hit_rate`, such as "gateway 90 %, PostgreSQL 10 %" and "99 %"."""
+    statements.add_evaluators(rows, selection)
+    for row in rows:
+        shares = row["evaluators"]
+        named = [f"{EVALUATORS[name]} {_percent(share)}" if share < 1 else EVALUATORS[name] for name, share in shares]
+        row["evaluator"] = ", ".join(named)
+        row["hit_rate"] = "" if row["plan_hits"] is None else _percent(row["plan_hits"])
+
+
+def _percent(share: float) -> str:
+    """Formats a share, which reads as 0 % or 100 % only if it is exactly that."""
+    percent = min(max(round(100 * share), 1), 99) if 0 < share < 1 else round(100 * share)
+    return f"{percent}\N{NO-BREAK SPACE}%"
 
 
 def _matches(statement: Figures, search: str, is_reader: bool) -> bool:
@@ -107,6 +128,7 @@ def statement_page(request: HttpRequest, id: str) -> HttpResponse:
     if selection is None or not totals:
         return render_page(request, "monitoring/statement", "Statement", period, 404)
     statements.add_percentiles(totals, selection)
+    _add_planning(totals, selection)
     senders = statements.totals(selection, by=SENDER)
     points = statements.trend(selection)
     content = {
@@ -115,6 +137,7 @@ def statement_page(request: HttpRequest, id: str) -> HttpResponse:
         "advice": advice_on_statements(selection, visibility),
         "reads_per_row": round(totals[0]["rows_read"] / totals[0]["rows"]) if totals[0]["rows"] else None,
         "mostly_waits": totals[0]["lock_wait_s"] > totals[0]["total_s"] / 2,
+        "mostly_plans": totals[0]["plans"] >= MANY_PLANS and totals[0]["planning_s"] > totals[0]["total_s"] / 2,
         "senders": sorted(senders, key=lambda sender: -sender["total_s"])[:PAGE_SIZE],
         "charts": [_chart(points, figure, title) for figure, title in TRENDS.items()],
         "plan": statements.last_plan(selection),

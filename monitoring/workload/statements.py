@@ -16,11 +16,11 @@ from django.db.models import Max, QuerySet, Sum
 from monitoring.models import StatementUsage
 from monitoring.workload.usage import Interval, merged_latencies
 from txstore.protocol.visibility import EVERYTHING, Visibility
-from txstore.protocol.workload import SlowCall, percentile
+from txstore.protocol.workload import EvaluatedBy, SlowCall, percentile
 
 Figures = dict[str, Any]
 STATEMENT = ("database", "text")
-SUMS = ("total_s", "calls", "rows", "rows_read", "aborts", "lock_wait_s")
+SUMS = ("total_s", "calls", "rows", "rows_read", "aborts", "lock_wait_s", "plans", "planning_s")
 PERCENTILES = {"p50_s": 50, "p95_s": 95, "p99_s": 99}
 MAX_NAMED_TEXTS = 100  # a query for more texts reads all rows of its interval instead
 MAX_NAMES = 100  # that a filter offers; a client can take a new application_name for each statement
@@ -88,9 +88,7 @@ def add_percentiles(groups: list[Figures], selection: Selection, by: tuple[str, 
 
     This decodes a histogram for each stored row, so ask only for the groups that you need.
     """
-    rows = selection.rows()
-    if "text" in by and len(groups) <= MAX_NAMED_TEXTS:
-        rows = rows.filter(text__in=[group["text"] for group in groups])
+    rows = _rows_of(groups, selection) if "text" in by else selection.rows()
     histograms = defaultdict[tuple[Any, ...], Counter[int]](Counter)
     for *key, latencies in rows.values_list(*by, "latencies").iterator():
         histograms[tuple(key)].update(merged_latencies(latencies))
@@ -103,6 +101,27 @@ def add_percentiles(groups: list[Figures], selection: Selection, by: tuple[str, 
                 is_longest = histogram.total() * (100 - percent) < 100
                 seconds = group["longest_s"] if is_longest else min(seconds, group["longest_s"])
             group[name] = seconds
+
+
+def add_evaluators(groups: list[Figures], selection: Selection) -> None:
+    """Adds `evaluators` and `plan_hits` to the `totals` of statements.
+
+    The first lists the evaluators with their shares of the calls, highest first. The second is the share of the calls
+    that have found their plan. They are empty and None for calls that an earlier version has counted.
+    """
+    by_statement = defaultdict[tuple[Any, ...], Counter[str]](Counter)
+    for *key, evaluators in _rows_of(groups, selection).values_list(*STATEMENT, "evaluators").iterator():
+        by_statement[tuple(key)].update(evaluators)
+    for group in groups:
+        calls = by_statement[tuple(group[column] for column in STATEMENT)]
+        group["evaluators"] = [(EvaluatedBy(name), count / calls.total()) for name, count in calls.most_common()]
+        group["plan_hits"] = max(0.0, 1 - group["plans"] / calls.total()) if calls else None
+
+
+def _rows_of(groups: list[Figures], selection: Selection) -> QuerySet[StatementUsage]:
+    """Returns the stored rows of these statements, and maybe others."""
+    rows = selection.rows()
+    return rows.filter(text__in=[group["text"] for group in groups]) if len(groups) <= MAX_NAMED_TEXTS else rows
 
 
 def ranked(groups: list[Figures], order: str) -> list[Figures]:

@@ -18,6 +18,7 @@ from txstore.protocol import ids
 from txstore.protocol.visibility import Visibility
 from txstore.protocol.workload import (
     ActiveRequest,
+    EvaluatedBy,
     KeyCounts,
     ShardCounts,
     SlowCall,
@@ -91,6 +92,16 @@ def test_a_statement_is_shown_with_its_last_plan(admin_client: Client) -> None:
         usage.copy(cluster_with(StatementCounts("text", plan=plan)), at)
     page = admin_client.get(f"/admin/statements/{statements.statement_id('', 'text')}/").text
     assert ("by index" in page, "scan of" in page) == (True, False)
+
+
+def test_a_statement_is_shown_with_its_planning_and_its_evaluators(admin_client: Client) -> None:
+    for evaluators in ({EvaluatedBy.GATEWAY: 300}, {EvaluatedBy.GATEWAY: 699, EvaluatedBy.POSTGRES: 1}):
+        counts = StatementCounts("new", sum(evaluators.values()), plans=10, planning_s=1.5, evaluators=evaluators)
+        usage.copy(cluster_with(counts, StatementCounts("of an older version", 1, total_s=1)), timezone.now())
+    listed = admin_client.get("/admin/statements/?order=planning_s").context["page"]
+    shown = [f"{row['planning_s']}; {row['hit_rate']}; {row['evaluator']}".replace("\xa0", " ") for row in listed]
+    assert shown == ["3.0; 98 %; gateway 99 %, PostgreSQL 1 %", "0.0; ; "]
+    assert "waiting for a plan" in admin_client.get(f"/admin/statements/{listed[0]['id']}/").text
 
 
 def test_the_list_is_searched_filtered_sorted_and_paged(admin_client: Client) -> None:

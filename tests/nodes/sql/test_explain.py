@@ -126,3 +126,12 @@ def test_explain_sees_the_rows_of_its_transaction(session, level):
         assert explained(session, "SELECT 1 FROM customers WHERE id > 90 AND visits = 1")["Rows Read"] == 10
         session.execute("CREATE TABLE uncommitted AS SELECT 1")
         assert [read["Relation Name"] for read in explained(session, "TABLE uncommitted")["Reads"]] == ["uncommitted"]
+
+
+def test_pg_stat_statements_counts_the_plans_of_a_prepared_statement(session):
+    session.execute("CREATE EXTENSION pg_stat_statements")
+    for id in range(5):
+        session.execute("SELECT price AS planned FROM orders WHERE id = %s", [id], prepare=True)
+    figures = "SELECT calls, plans, total_plan_time FROM pg_stat_statements WHERE query ~ '^SELECT price AS planned'"
+    ((calls, plans, planning_ms),) = session.execute(figures)
+    assert (calls, 0 < plans < calls, planning_ms > 0) == (5, True, True)
