@@ -104,6 +104,7 @@ class Gateway(Services):
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.table_statistics = StatisticsCache(host, catalog, self.reads, self.rpc, self.statements)
+        self.statements.table_statistics = self.table_statistics
         self.interactive = InteractiveTxns(self)
         self.known_statements = KnownStatements(self)
         self.feeds = FeedServer(self)

@@ -183,6 +183,9 @@ class Scan(msgspec.Struct, array_like=True):
     has_row_mark: bool = False  # FOR UPDATE or FOR SHARE locks its rows
     is_key_share: bool = False  # that mark is FOR KEY SHARE
     has_like: bool = False  # one of the `conjuncts` searches with LIKE or ILIKE, and is not negated
+    patterns: list[RangeFilter] = []  # the conditions `compared LIKE computed`, whose fixed start bounds an index
+    restated: list[str] = []  # the `conjuncts` that say no more than one of `equal` or `ranges`
+    is_complete: bool = False  # the `conjuncts` are PostgreSQL's whole filter
 
 
 class TopN(msgspec.Struct, array_like=True):
@@ -190,13 +193,16 @@ class TopN(msgspec.Struct, array_like=True):
     full result. Otherwise the gateway reads more.
 
     `limit` computes LIMIT and OFFSET. If `is_full_order` is False, the ORDER BY has further keys after those in
-    `order`.
+    `order`. If each row that passes the scan's filter gives one result, the gateway can skip rows and lower the OFFSET.
+    Then `offset_parameter` is the position of the parameter that is the OFFSET, and nothing else.
     """
 
     scan: int
     order: list[SortKey]
     is_full_order: bool
     limit: ShardSql
+    offset_parameter: int = -1
+    is_filtered_by_join: bool = False  # the filter of a joined table may discard rows of the scan
 
 
 class PagedScan(msgspec.Struct, array_like=True):
@@ -309,7 +315,8 @@ class GatherPlan(msgspec.Struct, array_like=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
     - `parameters` has the types of the parameters of `sql`.
-    - `rounds` lists the positions of the `scans` that are read together, in order.
+    - `rounds` lists the positions of the `scans` that are read together, in order. Statistics may change that
+      order (gather/scan_order.py).
     - `written` lists the positions of the `tables` that may change, and `references` their foreign keys.
     - `sequences` are those that the statement may use, each with the number of values that it certainly takes: 0 if it
       only looks at the sequence, and -1 if the number is unknown.

@@ -45,6 +45,7 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows
 from nodes.sql.gather.steps import (
     ComputeValues,
+    EstimateScans,
     IndexLookup,
     InsertRows,
     NewRows,
@@ -128,6 +129,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
     path: str
     work: (
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
+        | EstimateScans
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | PlanDdl
         | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import hmac
 from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import takewhile
 from typing import Any
 
 import msgspec
@@ -57,15 +58,17 @@ from nodes.postgres.client.temp_files import ReadTempFile, WriteTempFile, direct
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
 from nodes.postgres.execution.restoring import RestoreRows
+from nodes.sql.gather import scan_order
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH, FirstRows, after_skipping
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
-from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
+from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
+from nodes.sql.gather.steps import ComputeValues, EstimateScans, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.locks import LockMode, WaitPolicy
-from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TimeInput, TopN
+from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TimeInput
 from nodes.sql.text import identifiers_in
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted
@@ -116,7 +119,7 @@ class GatherExecutor:
         self._checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
         self._page_effects: list[Effect] = []  # of the pages that are written
         self._written_pages = 0
-        self._needed = 0  # the rows that LIMIT and OFFSET take together
+        self._first_rows: FirstRows | None = None  # of the scan that gives the order for a LIMIT
         self._row_marks: dict[int, list[Scan]] = {}  # the scans of a snapshot whose rows need locks, by table
         self._locked: dict[int, PackedRows] = {}  # what `_lock_marked` has locked last
         self._note_row_marks()
@@ -272,33 +275,35 @@ class GatherExecutor:
         """Gathers all rows at once, evaluates the statement, and writes its changes.
 
         With ORDER BY … LIMIT it reads only the first rows of one table. A join or a filter may leave too few of them,
-        so it repeats that with LIMIT_GROWTH times as many, until the result is full or the table has no more.
+        so it reads more of them, until the result is full or the table has no more.
         """
-        top_n = self._plan.top_n
-        wanted, limit = (0, 0) if top_n is None else await self._limits(top_n)
+        plan = self._plan
+        top_n = plan.top_n
+        limited = -1 if top_n is None else top_n.scan
+        if top_n is not None:
+            wanted, offset = await self._reads.compute(ComputeValues(top_n.limit, self._gathered.values))
+            self._first_rows = FirstRows(plan, wanted or 0, offset or 0)
+        first_rows = self._first_rows
+        scans: dict[int, Fetched] = {}
         while True:
-            if limit > LIMIT_GROWTH * self._context.max_rows > 0:
-                limit = 0  # it has grown too large, so the scan reads all rows
-            scans = await self._gather(top_n.scan if top_n and limit else -1, limit)
+            # The scans before the limited one do not depend on it. But SKIP LOCKED reads no snapshot.
+            earlier = {} if plan.skip_locked_scans else dict(takewhile(lambda item: item[0] != limited, scans.items()))
+            scans = await self._gather(earlier, -1 if scans else limited)
             try:
                 outcome = await self._evaluate(scans, is_last=True)
             except _RetrySkipLocked as retry:
-                limit *= retry.growth
+                if first_rows is not None:
+                    first_rows.limit *= retry.growth
                 continue
             await self._write(outcome)
-            if top_n is None or not scans[top_n.scan].is_truncated or outcome.row_count >= wanted or outcome.locked:
+            if (
+                first_rows is None
+                or not scans[limited].is_truncated
+                or outcome.row_count >= first_rows.wanted
+                or outcome.locked
+            ):
                 return await self._evaluate(scans, is_last=True, explains=True) if self._bound.is_explained else outcome
-            limit *= LIMIT_GROWTH
-
-    async def _limits(self, top_n: TopN) -> tuple[int, int]:
-        """Returns the statement's LIMIT, and how many rows to read at first, where 0 means all."""
-        limit_and_offset = await self._reads.compute(ComputeValues(top_n.limit, self._gathered.values))
-        wanted, offset = [value or 0 for value in limit_and_offset]
-        self._needed = wanted + offset
-        # A larger count of rows could never fit in memory, so it is treated like no limit.
-        if 0 < wanted < MAX_GATHERED_BYTES and 0 <= offset < MAX_GATHERED_BYTES:
-            return wanted, wanted + offset + 1
-        return wanted, 0
+            first_rows.grow(outcome.row_count, scans[limited].is_skipping)
 
     async def _in_pages(self) -> GatherResult:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
@@ -308,7 +313,7 @@ class GatherExecutor:
         pages = TablePages(table, (0, *self._context.shards.live), PAGE_ROWS)
         while True:
             try:
-                scans = await self._gather(paged_scan, pages.rows, pages)
+                scans = await self._gather({}, paged_scan, pages)
                 is_last = not pages.remaining_after(scans[paged_scan])
                 outcome = await self._evaluate(scans, is_last, prior_result=prior_result)
             except TooLarge as error:
@@ -330,31 +335,39 @@ class GatherExecutor:
             content: bytes = await self._reads.compute(ReadTempFile(name))
             await self._write(msgspec.msgpack.decode(content, type=GatherResult))
 
-    async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
-        """Reads the rows of all scans, round by round, and returns them by the number of the scan.
+    async def _gather(
+        self, by_scan: dict[int, Fetched], leading: int, pages: TablePages | None = None
+    ) -> dict[int, Fetched]:
+        """Adds the rows of the scans that `by_scan` lacks, round by round, and returns it.
 
-        The scan `limited`, unless that is -1, gets only `limit` rows: the first ones, or the next of the `pages`.
+        The scan `leading`, unless that is -1, needs only its first rows, or the next of the `pages`.
         """
-        plan = self._plan
-        by_scan = dict[int, Fetched]()
-        for numbers in plan.rounds:
-            plans = []
-            for number in numbers:
-                locate = self._locate(number, by_scan)
-                if number == limited and pages is not None:
-                    locate.limit = limit
-                    locate.after = pages.after
-                    locate.stored = locate.stored if pages.is_first_try else IndexedTable(locate.stored.table)
-                elif number == limited and plan.top_n is not None:
-                    locate.limit = limit
-                    locate.order = plan.top_n.order
-                    locate.is_full_order = plan.top_n.is_full_order
-                plans.append(await self._reads.compute(locate))
+        while planned := await self._next_round(by_scan, leading, pages):
+            numbers = list(planned)
+            plans = [await self._reads.compute(read) for read in planned.values()]
             by_scan.update(zip(numbers, await self._fetch_scans(plans), strict=True))
             # It allows twice the bytes here, because rows that several scans have found reach PostgreSQL only once.
             if sum([fetched.size for fetched in by_scan.values()]) > 2 * MAX_GATHERED_BYTES:
                 raise too_many_rows([read_plan.table for read_plan in plans])
         return by_scan
+
+    async def _next_round(
+        self, by_scan: dict[int, Fetched], leading: int, pages: TablePages | None
+    ) -> dict[int, PlanRead]:
+        """Chooses the scans that are read next (scan_order.py), and returns the tasks that plan their reads."""
+        plan = self._plan
+        next_round = scan_order.by_form(plan, by_scan, leading)
+        planned = {number: self._locate(number, by_scan) for number in [*next_round.ready, *next_round.rivals]}
+        if pages is not None and (paged := planned.get(leading)) is not None:
+            paged.limit = pages.rows
+            paged.after = pages.after
+            paged.stored = paged.stored if pages.is_first_try else IndexedTable(paged.stored.table)
+        if not next_round.rivals:
+            return planned
+        for number in next_round.rivals:
+            planned[number].statistics = self._reads.estimator.of(planned[number].stored.table)
+        scan_costs = await self._reads.compute(EstimateScans({number: planned[number] for number in next_round.rivals}))
+        return {number: planned[number] for number in scan_order.by_cost(plan, next_round, scan_costs)}
 
     async def _fetch_scans(self, plans: list[ReadPlan]) -> list[Fetched]:
         """Returns the rows of the read plans.
@@ -388,6 +401,14 @@ class GatherExecutor:
         if scan.first_by is not None:
             locate.limit = scan.first_count
             locate.order = scan.first_by
+        if self._first_rows is not None and plan.top_n is not None and number == plan.top_n.scan:
+            locate.limit = self._first_rows.limit
+            locate.offset = self._first_rows.skippable
+            locate.tries = self._first_rows.tries
+            locate.order = plan.top_n.order
+            locate.is_full_order = plan.top_n.is_full_order
+        if self._bound.is_explained or scan_order.has_choice(plan, scan):
+            locate.statistics = self._reads.estimator.of(locate.stored.table)
         return locate
 
     async def _read_scan(self, number: int) -> Fetched:
@@ -412,6 +433,9 @@ class GatherExecutor:
         work = self._work(is_last, explains, prior_result)
         work.scanned = [len(table_rows) for table_rows in rows]
         work.marked_tables = list(self._row_marks)
+        if skipped := sum([fetched.skipped for fetched in scans.values()]):
+            values = after_skipping(plan, self._gathered.values, skipped)
+            work.gathered = msgspec.structs.replace(self._gathered, values=values)
         ranges = await self._sequence_ranges()
         has_files = False
         # It runs again while it lacks values of sequences, or rows that its changes concern.
@@ -603,8 +627,9 @@ class GatherExecutor:
         """
         plan = self._plan
         top_n = self._plan.top_n
+        needed = 0 if self._first_rows is None else self._first_rows.wanted + self._first_rows.offset
         # Each entry of `locked` begins with the number of rows that PostgreSQL has locked in that table.
-        if top_n and scans[top_n.scan].is_truncated and outcome.locked[plan.scans[top_n.scan].table][0] < self._needed:
+        if top_n and scans[top_n.scan].is_truncated and outcome.locked[plan.scans[top_n.scan].table][0] < needed:
             raise _RetrySkipLocked(LIMIT_GROWTH)
         if self._bound.is_explained:
             return
@@ -850,7 +875,9 @@ class PageExecutor(GatherExecutor):
     async def _page(self, is_external: bool) -> GatherResult:
         """Runs the statement for the next rows of the stream, and ends its result with the cursor that follows them."""
         stream = self._stream
-        scans = {stream.scan: await self._read_scan(stream.scan)} if is_external else await self._gather(-1, 0)
+        scans = (
+            {stream.scan: await self._read_scan(stream.scan)} if is_external else await self._gather({}, stream.scan)
+        )
         work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._rows_per_shard)
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([RowBatch("", 1, packed, None)])

@@ -100,6 +100,7 @@ async def _search(reads: ShardReads, search: InlineSelect, run: PlanRun) -> Plan
     """Runs a plan that searches rows, unless its latest runs have all fallen back. Returns None after a fallback."""
     if (operators := try_inline(0, partial(search_operators, run.gathered.plan, search))) is None:
         return None
+    operators.estimator = reads.estimator
     is_promising = operators.fallbacks < MAX_FALLBACKS or operators.fallbacks % RETRY_EVERY == 0
     finished = await _try_run(reads, run) if is_promising else None
     operators.fallbacks = operators.fallbacks + 1 if finished is None else 0
@@ -161,7 +162,9 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
                 begun_us = 0 if reads.log is None else reads.statements.clock_us()
                 answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
                 if reads.log is not None:
-                    reads.log.add_round(run.gathered.plan, parts, answers, reads.statements.clock_us() - begun_us)
+                    reads.log.add_round(
+                        run.gathered.plan, parts, answers, reads.statements.clock_us() - begun_us, run.estimated_rows
+                    )
                 for shard, fragments in parts.items() if reads.rows_by_table else ():
                     for fragment, answer in zip(fragments, answers[shard], strict=False):
                         if fragment.tables:

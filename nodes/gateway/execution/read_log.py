@@ -62,6 +62,7 @@ class ReadLog:
     def add_plan(self, plan: ReadPlan, answers: Sequence[ShardRows], time_us: int) -> None:
         """Adds a read plan of a gathered statement, with the answers to its fragments."""
         read = LoggedRead(plan.table.local_name, plan.access_path, time_us=time_us, has_limit=plan.limit > 0)
+        read.estimated_rows = plan.estimated_rows
         read.index = "" if plan.index is None else plan.index.local_name
         placed = [(shard, fragment) for shard, part in plan.parts.items() for fragment in part]
         for (shard, fragment), answer in zip(placed, answers, strict=True):
@@ -69,7 +70,12 @@ class ReadLog:
         self.reads.append(read)
 
     def add_round(
-        self, plan: GatherPlan, parts: FragmentsByShard, answers: Mapping[str, list[ShardRows]], time_us: int
+        self,
+        plan: GatherPlan,
+        parts: FragmentsByShard,
+        answers: Mapping[str, list[ShardRows]],
+        time_us: int,
+        estimated_rows: Mapping[int, float],
     ) -> None:
         """Adds a round of an inline plan, as one read for each table or index."""
         by_id: dict[int, LoggedRead] = {}
@@ -78,6 +84,7 @@ class ReadLog:
                 id = fragment.tables[0][0]
                 if id not in by_id:
                     by_id[id] = _read_of(plan, fragment, time_us)
+                    by_id[id].estimated_rows = estimated_rows.get(id)
                 by_id[id].add(shard, fragment, len(answer.rows), answer)
         self.reads += by_id.values()
 

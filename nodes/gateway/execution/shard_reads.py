@@ -26,6 +26,7 @@ from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
+from nodes.sql.gather.costs import Estimator
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
@@ -64,12 +65,15 @@ class Fetched(NamedTuple):
     """Holds the rows of a read plan.
 
     It `is_truncated` if a limit may have left some out. If the gateway has cut the shards' rows down to the first ones
-    overall, `untruncated` has all that they sent.
+    overall, `untruncated` has all that they sent. If it `is_skipping` the rows before an OFFSET, it has left out
+    `skipped` of them.
     """
 
     batches: list[RowBatch]
     is_truncated: bool = False
     untruncated: Sequence[bytes] = ()
+    is_skipping: bool = False
+    skipped: int = 0
 
     @property
     def packed(self) -> PackedRows:
@@ -145,6 +149,7 @@ class ShardReads:
         self.access = access
         self.user = user
         self.deadline = deadline
+        self.estimator = Estimator(statements.table_statistics, user)
         self.log: ReadLog | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
@@ -179,6 +184,7 @@ class ShardReads:
             bound.rows_by_table = self.rows_by_table
             bound.matches_by_table = self.matches_by_table
         if (gathered := bound.gathered) is not None:
+            self.estimator.context = gathered.plan.context if bound.is_explained else None
             self.grants = gathered.grants
             self.rely_on([(id, version) for _, id, version in gathered.entries if id != CATALOG_TABLE])
 
@@ -273,40 +279,45 @@ class ShardReads:
         """Returns the rows of each read plan. One with an index takes a second round, for the rows that its entries
         name.
 
-        If an index is of no use, it scans the table if it `may_scan`, and raises IndexUnusable otherwise.
+        If no index is of use, it scans the table if it `may_scan`, and raises IndexUnusable otherwise.
         """
-        try:
-            results = await self._read(plans)
-            next_plans = {
-                number: await self._after_index(original, results[number])
-                for number, original in enumerate(plans)
-                if original.index
-            }
-        except SnapshotTooOld:  # an index may be younger than the snapshot
-            if all(original.fallback is None for original in plans):
-                raise
-            results = [Fetched([])] * len(plans)
-            next_plans = {number: original.fallback or original for number, original in enumerate(plans)}
-        if not may_scan and any(plan is plans[number].fallback for number, plan in next_plans.items()):
-            raise IndexUnusable
-        for (number, plan), fetched in zip(
-            next_plans.items(), await self._read(list(next_plans.values())), strict=True
-        ):
-            if plan is plans[number].fallback:
-                results[number] = fetched
-            else:  # rows are also missing if a limit has cut the index entries
-                results[number] = Fetched(fetched.batches, fetched.is_truncated or results[number].is_truncated)
-        return results
+        results: dict[int, Fetched] = {}
+        pending = dict(enumerate(plans))
+        while pending:
+            if not may_scan and any(plan.is_direct for plan in pending.values()):
+                raise IndexUnusable
+            current = pending
+            try:
+                answers = await self._read(list(current.values()))
+            except SnapshotTooOld:  # an index may be younger than the snapshot
+                if all(plan.fallback is None for plan in current.values()):
+                    raise
+                pending = {number: plan.fallback or plan for number, plan in current.items()}
+                continue
+            pending = {}
+            for (number, plan), fetched in zip(current.items(), answers, strict=True):
+                if plan.gives_up:
+                    self.estimator.report(
+                        plan.table, plan.estimated_rows, sum([each.row_count for each in fetched.batches])
+                    )
+                if plan.gives_up and fetched.is_truncated and plan.fallback is not None:
+                    pending[number] = plan.fallback
+                elif plan.index is not None:
+                    results[number] = fetched
+                    pending[number] = await self._lookup(plan, plan.index, fetched)
+                else:  # rows are also missing if a limit has cut the index entries
+                    results[number] = (
+                        results[number]._replace(batches=fetched.batches, untruncated=())
+                        if number in results
+                        else fetched
+                    )
+        return [results[number] for number in range(len(plans))]
 
-    async def _after_index(self, plan: ReadPlan, entries: Fetched) -> ReadPlan:
-        """Returns the read plan of the rows to which the index entries point, or the plan's fallback if they are too
-        many.
-        """
-        assert plan.index is not None, "the reading has read an index"
-        if entries.is_truncated and plan.limit > reads.MAX_ENTRIES and plan.fallback is not None:
-            return plan.fallback
-        parts = await self.compute(IndexLookup(plan.context, plan.table, plan.index, entries.packed, plan.projection))
-        return ReadPlan(plan.context, plan.table, parts, "by key")
+    async def _lookup(self, plan: ReadPlan, index: TableDef, entries: Fetched) -> ReadPlan:
+        """Returns the read plan of the rows to which the entries of the index point."""
+        lookup = IndexLookup(plan.context, plan.table, index, entries.packed, plan.projection, plan.residual)
+        parts = await self.compute(lookup)
+        return ReadPlan(plan.context, plan.table, parts, "by key", estimated_rows=plan.estimated_matches)
 
     async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
         """Runs the fragments of the read plans, in one round if possible.
@@ -352,14 +363,25 @@ class ShardReads:
 
     async def _truncate(self, plan: ReadPlan, batches: list[RowBatch]) -> Fetched:
         """Keeps only the rows that certainly come first, if the shards have sent their first ones in some order."""
-        counts = [batch.row_count for batch in batches]
-        counts = [sum(counts)] if plan.context.defers_locks else counts
-        fetched = Fetched(batches, any(0 < plan.limit <= count for count in counts))
-        if not plan.order or not (fetched.is_truncated or 0 < plan.limit < sum(batch.row_count for batch in batches)):
+        counts = [(batch.shard, batch.row_count) for batch in batches]
+        answers = [(batch.shard, [batch.packed]) for batch in batches]
+        total = sum([count for _, count in counts])
+        if plan.context.defers_locks:  # each row is a batch of its own
+            counts = [("", total)]
+            answers = [("", [batch.packed for batch in batches])]
+        window = plan.window
+        if window is None or not window.order:
+            return Fetched(batches, any(0 < plan.limit <= count for _, count in counts))
+        fetched = Fetched(batches)
+        if (
+            not window.offset
+            and total <= window.limit
+            and all(count < window.share_of(shard)[1] for shard, count in counts)
+        ):
             return fetched
-        cut = TakeTopN(plan.index or plan.table, fetched.packed, plan.order, plan.is_full_order, plan.limit)
+        packed, skipped, is_truncated = await self.compute(TakeTopN(plan.index or plan.table, answers, window))
         return Fetched(
-            [RowBatch("", plan.limit, await self.compute(cut), None)], is_truncated=True, untruncated=fetched.packed
+            [RowBatch("", window.limit, packed, None)], is_truncated, fetched.packed, window.offset > 0, skipped
         )
 
     async def check(self, checks: Sequence[ConstraintCheck]) -> None:

@@ -35,6 +35,7 @@ from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.gather.costs import StatisticsSource
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
@@ -69,6 +70,8 @@ class StatementProcessor:
     `plans` is the node's cache of plans. Deadlines are ticks. The coroutines raise the StoreError that the client
     should get.
     """
+
+    table_statistics: StatisticsSource  # the gateway sets it, because the sampling needs this object
 
     def __init__(
         self,

@@ -217,6 +217,8 @@ class NestedPlanner(GatherPlanner):
             scan.equal = _key_filters(scan)
             scan.conjuncts = []
             scan.ranges = []
+            scan.patterns = []
+            scan.is_complete = False
             scan.first_by = None
             scan.has_like = False
             table = self.plan.tables[scan.table].table
@@ -431,4 +433,4 @@ def _merged(scans: list[Scan]) -> Scan:
         replace(equalities[0], constants=[value for equality in equalities for value in equality.constants])
         for equalities in zip(*[scan.equal for scan in scans], strict=True)
     ]
-    return replace(scans[0], equal=equal, conjuncts=[], ranges=[], has_like=False)
+    return replace(scans[0], equal=equal, conjuncts=[], ranges=[], has_like=False, patterns=[], is_complete=False)

@@ -15,8 +15,8 @@ from typing import Annotated, Any, ClassVar
 import msgspec
 
 from nodes.sql.gather import rows
+from nodes.sql.gather.ordered_ranges import sort_key
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import sort_key
 from nodes.sql.plan import GatherPlan, SortKey
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 from nodes.sql.values import types

@@ -17,11 +17,12 @@ import msgspec
 from nodes.graphs import closure
 from nodes.sql import tree
 from nodes.sql.catalog import Catalog
-from nodes.sql.gather import indexes, reads
+from nodes.sql.gather import access_paths, indexes
+from nodes.sql.gather.row_filters import shape_of
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.transitivity import add_implied_equalities
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey
+from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TopN
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, ConstraintTiming, EntryKind, TableDef
@@ -83,7 +84,12 @@ class GatherPlanner:
             plan.top_n = collector.top_n_skip_locked(nodes)
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
-            plan.top_n = collector.top_n(statement["planTree"])
+            plan.top_n = top_n = collector.top_n(statement["planTree"])
+            if top_n is not None:
+                top_n.is_filtered_by_join = _is_filtered_by_join(plan, top_n)
+                # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
+                if not (plan.has_effects or plan.sequences or self.locked):
+                    top_n.offset_parameter = collector.offset_parameter(statement["planTree"])
             plan.stream = collector.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged_scan = self._paged(writes[0], collector.drivers(writes[0]["lefttree"]))
@@ -443,25 +449,27 @@ def _fixed_exprs(scan: Scan) -> set[str]:
     return {equal.compared for equal in scan.equal if equal.source is None}
 
 
-def _has_ordered_key(stored: IndexedTable, order: list[SortKey]) -> bool:
-    """Returns whether an index or the primary key gives the rows in this order."""
-    index = reads.best_index(stored, reads.RowFilter(order=order, limit=1))
-    return index is not None or order[0].column == stored.table.primary_key[0]
+def _is_filtered_by_join(plan: GatherPlan, top_n: TopN) -> bool:
+    """Returns whether a join with a filtered table may discard rows that the scan of a LIMIT has found."""
+    scan = plan.scans[top_n.scan]
+    fixed = _fixed_exprs(scan)
+    is_joined = any(equal.source is not None and equal.compared not in fixed for equal in scan.equal)
+    return is_joined and any(other.conjuncts or not other.is_complete for other in plan.scans if other is not scan)
 
 
 def uses_index(plan: GatherPlan) -> bool:
-    """Returns whether gathering the rows may be faster than pushing the statement down.
+    """Returns whether gathering the rows may be faster than pushing the statement down. Each run then decides.
 
-    That is so if an index finds the rows of the plan's only scan better than the primary key. It is also so if the
-    statement only asks for minimums and maximums, and an index or the primary key leads straight to each.
+    That is so if an index may find the rows of the plan's only scan better than the primary key, or if the shards can
+    skip its OFFSET. It is also so if the statement only asks for minimums and maximums, and a key leads to each.
     """
-    if plan.scans and all(scan.first_by for scan in plan.scans):
-        return all(_has_ordered_key(plan.tables[scan.table], scan.first_by or []) for scan in plan.scans)
-    if len(plan.scans) != 1:
+    if not plan.scans or (len(plan.scans) > 1 and not all(scan.first_by for scan in plan.scans)):
         return False
-    (scan,) = plan.scans
     top_n = plan.top_n
-    row_filter = reads.RowFilter([([compared], [(None,)]) for compared in _fixed_exprs(scan)], scan.conjuncts)
-    row_filter.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
-    row_filter.order, row_filter.limit = (top_n.order, 1) if top_n is not None else ((), 0)
-    return reads.best_index(plan.tables[scan.table], row_filter) is not None
+    for scan in plan.scans:
+        shape = shape_of(scan, scan.equal, scan.first_by if top_n is None else top_n.order)
+        direct, *by_index = access_paths.candidates(plan.tables[scan.table], shape)
+        skips_rows = top_n is not None and top_n.offset_parameter >= 0
+        if direct.is_unique or not (by_index or skips_rows or (scan.first_by and direct.is_ordered)):
+            return False
+    return True

@@ -1,4 +1,4 @@
-"""Chooses how to find rows, by primary key, by an index or by a scan, and builds the fragments that read them.
+"""Builds the fragments that read rows: by primary key, by an index or by a scan, as costs.py chooses.
 
 Start reading at `find`, which takes a `RowFilter` and returns a `ReadPlan`. The gateway runs that plan, for a scan of a
 gathered statement or for the check of a constraint.
@@ -12,34 +12,34 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from itertools import chain, product
-from math import prod
+from dataclasses import replace
 
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapshot_of
+from nodes.sql.estimates import UNKNOWN, TableStatistics
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather import indexes, rows
+from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, rows
+from nodes.sql.gather.costs import Choice
+from nodes.sql.gather.costs import best_index as best_index
+from nodes.sql.gather.ordered_ranges import Window
+from nodes.sql.gather.row_filters import RowFilter as RowFilter
+from nodes.sql.gather.row_filters import Tuples as Tuples
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, TableDef
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.time_budget import check_copies
-from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
 from txstore.protocol.requests import Value
 
 MAX_VALUES = 10_000  # the most parameters for a fragment's keys; with its other conditions, three times as many
-MAX_LOOKUP_KEYS = 50_000  # more keys are slower than a scan
-MAX_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
-LIMIT_GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
+MAX_WINDOW_FACTOR = 8  # a LIMIT of more than this many times `ReadContext.max_rows` on one shard is treated like none
+MISESTIMATE_FACTOR = 4  # an index gives way to the next one if it finds this many times the entries of either estimate
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
 FragmentsByShard = dict[str, list[Fragment]]  # by the name of the shard, such as "s1"
-Tuples = list[tuple[Value, ...]]
 
 
 class ReadContext(msgspec.Struct, array_like=True, frozen=True):
@@ -63,8 +63,14 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
 class ReadPlan(msgspec.Struct, array_like=True):
     """Says how to read some rows of `table`.
 
-    With an `index`, `parts` read its entries, and `fallback` scans the table if they are too many. If `limit` is not 0,
-    each shard returns only its first ones in `order`. `access_path` names the way for EXPLAIN.
+    With an `index`, `parts` read its entries, and the lookup of their rows applies the `residual` conditions, which
+    come with their parameters. If `limit` is not 0, each fragment returns at most so many rows or entries. They are the
+    first ones of a `window`, if it has one. If it `gives_up`, reaching the limit means that the `fallback` must run,
+    which also serves a snapshot that is older than the index.
+
+    It `is_direct` if no index helps, so that the shards could as well run the whole statement. For EXPLAIN,
+    `access_path` names the way. With statistics, `parts` return about `estimated_rows`, and a lookup
+    `estimated_matches`.
     """
 
     context: ReadContext
@@ -74,151 +80,99 @@ class ReadPlan(msgspec.Struct, array_like=True):
     index: TableDef | None = None
     fallback: ReadPlan | None = None
     limit: int = 0
-    order: list[SortKey] = []
-    is_full_order: bool = True  # see `TopN`
+    window: Window | None = None
+    gives_up: bool = False
+    is_direct: bool = False
     projection: tuple[int, ...] = ()  # see `RowFilter`
+    residual: tuple[list[str], list[Value]] | None = None
+    estimated_rows: float | None = None
+    estimated_matches: float | None = None
 
 
-@dataclass
-class RowFilter:
-    """Describes the wanted rows.
-
-    - Each item of `equal` has some of the engine's expressions, and the tuples of comparable values that they may have.
-      `a IN (1, 2)` is `(['"a"'], [(1,), (2,)])`.
-    - The `conjuncts` hold, and take `params`; `ranges` repeats some of them as (expression, operator, value).
-    - If `limit` is not 0, that many rows are enough, the first ones in `order`.
-    - `after` maps shards to the key after which their rows begin.
-    - For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
-    - If `projection` has positions, the rows need just these columns and their keys.
-    """
-
-    equal: list[tuple[list[str], Tuples]] = field(default_factory=list)
-    conjuncts: Sequence[str] = ()
-    params: Sequence[Value] = ()
-    ranges: Sequence[tuple[str, str, Value]] = ()
-    order: Sequence[SortKey] = ()
-    limit: int = 0
-    is_full_order: bool = True
-    after: dict[str, list[Value]] | None = None
-    last: list[Value] | None = None
-    projection: tuple[int, ...] = ()
-
-    def max_bytes(self, shards: ShardMap) -> int:
-        """Returns how many bytes of rows one shard may return.
-
-        For a page, the shards share the room of one largest row, and the gateway asks for fewer rows if a shard exceeds
-        its share. Any other read, and a page that cannot become smaller, may fill a whole message.
-        """
-        can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.projection
-        return MAX_ROW_BYTES // max(len(shards.live), 2) if can_shrink else MAX_MESSAGE_BYTES
-
-    def keys(self, compared: Sequence[str]) -> Tuples:
-        """Returns the key prefixes to look up, for a key that consists of the expressions `compared`.
-
-        It takes as many leading expressions as have equalities with few enough values. For the key (a, b, c), the
-        condition `a = 1 AND b IN (2, 3)` gives [(1, 2), (1, 3)]. If not even the first one qualifies, the result is
-        [()].
-        """
-        depth = next(
-            (
-                position
-                for position, expression in enumerate(compared)
-                if all(expression not in exprs for exprs, _ in self.equal)
-            ),
-            None,
-        )
-        for prefix in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
-            choices = self._choices(prefix)
-            list_lengths = [len(tuples) for _, tuples in choices if len(tuples) > 1]
-            if prod(list_lengths) <= (MAX_LOOKUP_KEYS if len(list_lengths) < 2 else MAX_LOCKED_KEYS):
-                names = [name for exprs, _ in choices for name in exprs]
-                positions = [names.index(name) for name in prefix]
-                combined = (sum(parts, ()) for parts in product(*[tuples for _, tuples in choices]))
-                keys = [tuple([values[position] for position in positions]) for values in combined]
-                check_copies(chain.from_iterable(keys))
-                return keys
-        return [()]
-
-    def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
-        """Chooses for each of the expressions the equality with the fewest values, and returns these in the form of
-        `equal`.
-        """
-        pending = set(compared)
-        choices = []
-        for exprs, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
-            if positions := [position for position, name in enumerate(exprs) if name in pending]:
-                distinct = list(dict.fromkeys(tuple([values[position] for position in positions]) for values in tuples))
-                choices.append(([exprs[position] for position in positions], distinct))
-                pending -= set(exprs)
-        return choices
-
-
-def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> ReadPlan:
-    """Returns the read of the wanted rows: by an index if `best_index` finds one, and otherwise by primary key or by a
-    scan.
-    """
+def find(
+    context: ReadContext, stored: IndexedTable, row_filter: RowFilter, statistics: TableStatistics = UNKNOWN
+) -> ReadPlan:
+    """Returns the read of the wanted rows by the cheapest path. The next cheapest ones are its fallbacks."""
     table = stored.table
-    if not all(tuples for _, tuples in row_filter.equal):
+    if row_filter.is_empty:
         return ReadPlan(context, table, {}, "nothing can match")
-    keys = row_filter.keys([table.columns[position].sql for position in table.primary_key])
+    if len(row_filter.params) > MAX_VALUES and last_parameter(" ".join(row_filter.conjuncts)) > MAX_VALUES:
+        row_filter = replace(row_filter, is_complete=False)  # see `_condition`
+    if context.wait == WaitPolicy.SKIP_LOCKED:  # only the shard of a row knows whether it is locked
+        path = access_paths.table_path(table, row_filter)
+        choice = Choice(path, path.prefixes(row_filter), 0.0, 0.0, 0.0, row_filter.limit)
+        return _table_plan(context, table, choice, replace(row_filter, tries=0))
+    *by_index, direct = costs.choose(stored, row_filter, statistics)
+    is_known = costs.is_known(statistics)
+    plan = _table_plan(context, table, direct, row_filter)
+    skips_many = direct.offset > max(costs.FEW_KEYS, direct.limit - direct.offset)
+    finds_extreme = direct.limit > 0 and not row_filter.tries and direct.path.is_ordered
+    is_later_page = row_filter.is_page and not stored.indexes  # see `TableScan.next_page`
+    plan.is_direct = not (skips_many or finds_extreme or is_later_page)
+    plan.estimated_rows = direct.found if is_known else None
+    max_entries = costs.max_entries(statistics)
+    for choice in reversed(by_index[: 2 if is_known and by_index and not by_index[0].limit else 1]):
+        fallback = plan
+        plan = _index_plan(context, table, choice, row_filter, max_entries)
+        plan.fallback = fallback
+        plan.estimated_rows = choice.found if is_known else None
+        plan.estimated_matches = choice.matches if is_known else None
+        max_entries = min(max_entries, costs.FEW_KEYS + int(MISESTIMATE_FACTOR * max(choice.found, by_index[0].found)))
+    return plan
+
+
+def _table_plan(context: ReadContext, table: TableDef, choice: Choice, row_filter: RowFilter) -> ReadPlan:
+    """Returns the read by primary key, or by a scan."""
+    keys = choice.prefixes
     # Too many keys would need several fragments, so the shards scan instead.
     if row_filter.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
         keys = [()]  # a page is one fragment on each shard
-    parts = read(context, table, keys, row_filter)
-    access_path = "by key" if keys[0] else "scan"
-    # The gateway cuts a read with an order down to its first `limit` rows. A page of a result may keep more (pages.py).
-    order = list(row_filter.order) if row_filter.last is None else []
-    direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_full_order)
-    if context.wait == WaitPolicy.SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
-        return direct
-    entries, index_filter = index_search(index, table, row_filter)
-    parts = read(context, index, entries, index_filter)
-    access_path = f"by index {index.local_name}"
-    sort = list(index_filter.order)
-    return ReadPlan(
-        context,
-        table,
-        parts,
-        access_path,
-        index,
-        direct,
-        index_filter.limit,
-        sort,
-        row_filter.is_full_order,
-        row_filter.projection,
-    )
+    window = None
+    if row_filter.limit and not row_filter.is_page:  # a page of a result is merged in another way (pages.py)
+        window = _window(context, table, choice, row_filter, has_one_range=True)
+        row_filter = replace(row_filter, limit=window.limit) if window else replace(row_filter, limit=0, order=())
+    parts = read(context, table, keys, row_filter, window)
+    return ReadPlan(context, table, parts, "by key" if keys[0] else "scan", limit=row_filter.limit, window=window)
 
 
-def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
-    """Returns the index that narrows the search most, or None if the primary key is at least as good."""
-    table = stored.table
-    best_so_far = None
-    depth = len(row_filter.keys([table.columns[position].sql for position in table.primary_key])[0])
-    # A rank says whether the search finds a single row, how many leading keys it fixes, and whether it also serves an
-    # order or a range. The primary key sets the rank to beat.
-    best_rank = (False, depth, depth > 0 or _follows_key(table, row_filter))
-    for index in stored.indexes if depth < len(table.primary_key) else ():
-        (entries, index_filter) = index_search(index, table, row_filter)
-        detail = indexes.detail_of(index)
-        is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
-        rank = (is_single, len(entries[0]), bool(index_filter.order or index_filter.conjuncts))
-        if rank > best_rank and not index.job_id and _is_covering(index, row_filter.conjuncts):
-            best_rank = rank
-            best_so_far = index
-    return best_so_far
+def _index_plan(
+    context: ReadContext, table: TableDef, choice: Choice, row_filter: RowFilter, max_entries: int
+) -> ReadPlan:
+    """Returns the read of an index. Unless it needs only the first entries, it gives up after `max_entries`."""
+    path = choice.path
+    index = path.index
+    assert index is not None, "the choice has an index"
+    filters = access_paths.entry_filters(path, row_filter, is_limited=choice.limit > 0)
+    window = _window(context, table, choice, row_filter, has_one_range=len(filters) == 1)
+    limit = max_entries + 1 if window is None else window.limit  # one more entry shows that there are too many
+    keys = access_paths.encoded_prefixes(path, choice.prefixes)
+    parts = together([read(context, index, keys, replace(each, limit=limit), window) for each in filters])
+    plan = ReadPlan(context, table, parts, f"by index {index.local_name}", index, limit=limit, window=window)
+    plan.gives_up = window is None
+    plan.projection = row_filter.projection
+    if row_filter.conjuncts and not path.is_exact:
+        plan.residual = _condition(table, [], RowFilter([], row_filter.conjuncts, row_filter.params), MAX_VALUES)
+    return plan
 
 
-def _is_covering(index: TableDef, conjuncts: Sequence[str]) -> bool:
-    """Returns whether a partial index has all rows that satisfy the conjuncts."""
-    detail = indexes.detail_of(index)
-    return not detail.condition or (bool(detail.conjuncts) and set(detail.conjuncts) <= set(conjuncts))
+def _window(
+    context: ReadContext, table: TableDef, choice: Choice, row_filter: RowFilter, has_one_range: bool
+) -> Window | None:
+    """Returns the window of a choice that needs only its first rows, unless these are too many."""
+    if not choice.limit:
+        return None
+    window = ordered_ranges.window_of(choice, table, context.shards, row_filter.tries, has_one_range)
+    return None if 0 < MAX_WINDOW_FACTOR * context.max_rows < window.max_rows else window
 
 
-def _follows_key(table: TableDef, row_filter: RowFilter) -> bool:
-    """Returns whether the filter has an order or a range on the first column of the primary key."""
-    first = table.primary_key[0]
-    is_ordered = bool(row_filter.order) and row_filter.order[0].column == first
-    return is_ordered or has_key_range(table, row_filter)
+def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
+    """Returns the encoded key prefixes by which the index is searched, and the filter for its entries. That has an
+    order if the index is read in it.
+    """
+    path = access_paths.index_path(index, table, row_filter)
+    assert path is not None, "the index has all rows of the filter"
+    entry_filter = access_paths.entry_filters(path, row_filter, row_filter.limit > 0 and path.is_ordered)[0]
+    return access_paths.encoded_prefixes(path, path.prefixes(row_filter)), entry_filter
 
 
 def has_key_range(table: TableDef, row_filter: RowFilter) -> bool:
@@ -227,45 +181,13 @@ def has_key_range(table: TableDef, row_filter: RowFilter) -> bool:
     return first in [compared for compared, _, _ in row_filter.ranges]
 
 
-def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
-    """Translates a search of the table to one of the index. Returns the encoded key prefixes, and the filter for the
-    entries.
+def read(
+    context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter, window: Window | None = None
+) -> FragmentsByShard:
+    """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length.
 
-    The filter has the ranges on the key that follows the prefixes, and the order if the index can give it.
+    A `window` gives each shard its share of the filter's limit.
     """
-    keys = indexes.detail_of(index).keys
-    prefixes = row_filter.keys([key.compared for key in keys])
-    entries = [
-        tuple([indexes.encode(key.type, value) for key, value in zip(keys, prefix, strict=False)])
-        for prefix in prefixes
-    ]
-    depth = len(prefixes[0])
-    conjuncts = []
-    params = []
-    for compared, operator, value in row_filter.ranges:
-        if depth < len(keys) and compared == keys[depth].compared:
-            params.append(indexes.encode(keys[depth].type, value))
-            # NULL sorts after all values in an index, so the second condition keeps it out of a range with `>`.
-            conjuncts += [f"k{depth} {operator} ?{len(params)}", f"k{depth} < x'{indexes.NULL.hex()}'"]
-    later_columns = [key.column if key.compared else -1 for key in keys[depth:]]
-    # An index has NULL after all values. So it gives only ASC NULLS LAST and DESC NULLS FIRST, unless there is no NULL.
-    is_ordered = later_columns[: len(row_filter.order)] == [sort_key.column for sort_key in row_filter.order] and all(
-        sort_key.is_descending == sort_key.nulls_first or table.columns[sort_key.column].not_null
-        for sort_key in row_filter.order
-    )
-    is_unbounded = row_filter.after is None and row_filter.last is None
-    if row_filter.limit and is_ordered and is_unbounded and row_filter.limit <= MAX_ENTRIES:
-        order = [
-            SortKey(depth + position, sort_key.is_descending, sort_key.is_descending)
-            for position, sort_key in enumerate(row_filter.order)
-        ]
-        return entries, RowFilter([], conjuncts, params, order=order, limit=row_filter.limit)
-    # One more entry shows that there are too many, and that the fallback must run.
-    return entries, RowFilter([], conjuncts, params, limit=MAX_ENTRIES + 1)
-
-
-def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
-    """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length."""
     depth = len(keys[0])
     locator = KeyLocator(table, table.primary_key[:depth], depth)
     search = _Search(context, table, keys, row_filter)
@@ -285,7 +207,8 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
             chunks = [shard_keys[start : start + chunk_size] for start in range(0, len(shard_keys), chunk_size)]
-            parts[name] = [search.fragment(chunk, after, locks) for chunk in chunks]
+            share = (0, row_filter.limit) if window is None else window.share_of(name)
+            parts[name] = [search.fragment(chunk, after, locks, share) for chunk in chunks]
     return parts
 
 
@@ -339,21 +262,23 @@ class _Search:
             last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
             packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
             self._head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
-            limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
-            self._tail += f" LIMIT {limit}))" if limit else "))"
+        self._max_rows = context.max_rows and context.max_rows + 1
         # A search that stops early is cheap enough for the shard's event loop.
         self._is_page = row_filter.after is not None
         self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
         is_bounded = bool(self._keyed) or has_key_range(table, row_filter)
         self._is_scan = not is_bounded and (self._is_page or not self._stops_early)
-        self._texts: dict[tuple[int, bool], tuple[str, str, tuple[int, int]]] = {}
+        self._texts: dict[tuple[int, bool, tuple[int, int]], tuple[str, str, tuple[int, int]]] = {}
 
-    def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock]) -> Fragment:
-        """Returns the fragment for these keys. It begins after the row with the key `after`, unless that is []."""
+    def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock], share: tuple[int, int]) -> Fragment:
+        """Returns the fragment for these keys. It begins after the row with the key `after`, unless that is [].
+
+        `share` has the numbers of rows that it skips and returns, where (0, 0) stands for all.
+        """
         params = self._params + [value for key in keys for value in key] + after + self._limits
-        shape = (len(keys), bool(after))
+        shape = (len(keys), bool(after), share)
         if shape not in self._texts:
-            self._texts[shape] = self._text(len(keys), bool(after))
+            self._texts[shape] = self._text(len(keys), bool(after), share)
         sql, snapshot_sql, condition = self._texts[shape]
         is_narrow = bool(self._keyed) and len(params) <= MAX_KEYS_ON_LOOP
         return Fragment(
@@ -371,7 +296,7 @@ class _Search:
             is_scan=self._is_scan,
         )
 
-    def _text(self, key_count: int, is_resumed: bool) -> tuple[str, str, tuple[int, int]]:
+    def _text(self, key_count: int, is_resumed: bool, share: tuple[int, int]) -> tuple[str, str, tuple[int, int]]:
         """Returns a fragment's `sql`, `snapshot_sql` and `condition`."""
         conjuncts = list(self._conjuncts)
         count = len(self._params)
@@ -385,6 +310,10 @@ class _Search:
         if self._limits:
             tail += f" LIMIT ?{count + 1} OFFSET ?{count + 2}"
             count += len(self._limits)
+        else:
+            skipped, limit = share
+            tail += f" LIMIT {limit or self._max_rows}" if limit or self._max_rows else ""
+            tail += f" OFFSET {skipped}))" if skipped else "))"
         where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
         start = self._head + self._table.physical
         snapshot_sql = f"{self._head}{snapshot_of(self._table, count + 1)}{where}{tail}"
@@ -470,10 +399,15 @@ def compared_of(table: TableDef, position: int) -> str:
 
 def sort_key_sql(table: TableDef, order: SortKey) -> str:
     """Returns one item of an ORDER BY in the engine's SQL."""
+    compared = compared_of(table, order.column)
+    has_nulls = not table.columns[order.column].not_null
+    if table.is_stored_index and order.nulls_first != order.is_descending:
+        compared = f"nullif({compared}, x'{indexes.NULL.hex()}')"
+        has_nulls = True
     nulls = ""
-    if not table.columns[order.column].not_null:
+    if has_nulls:
         nulls = " NULLS FIRST" if order.nulls_first else " NULLS LAST"
-    return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
+    return compared + (" DESC" if order.is_descending else "") + nulls
 
 
 def by_keys(context: ReadContext, table: TableDef, keys: Tuples, projection: tuple[int, ...] = ()) -> FragmentsByShard:

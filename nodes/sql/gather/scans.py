@@ -8,7 +8,7 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
    x's side that match nothing. lineage.py says what may lie between the join and x.
 3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop, and for
    `y.b IN (SELECT x.a …)` anywhere in an expression (subqueries.py).
-4. EXISTS over a whole table needs one row, and so does the min or the max of a column with integers or times.
+4. EXISTS over a whole table needs one row. So does the min or the max of a column, if the shards have the filter.
 5. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
 6. A subquery whose columns have effects, such as `nextval`, computes them for all its rows. So no join, min, max or
    sort above it restricts it.
@@ -29,6 +29,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from nodes.sql import tree
 from nodes.sql.gather.lineage import DISCARDED, DRIVING, JOINS, ROW_BY_ROW, SIDES, ColumnSource, Lineage, strip_relabel
 from nodes.sql.gather.subqueries import searched_columns, subplans_in
@@ -36,13 +38,14 @@ from nodes.sql.locks import LockMode, WaitPolicy
 from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
-from nodes.sql.schema import TEXT, TableDef
+from nodes.sql.schema import NUMERIC, TEXT, TableDef
 from nodes.sql.tree import CmdType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+_SORTED_TYPES = (*types.STORED_AS_INTEGERS, *types.TEXTS, NUMERIC)  # their min and max may take the first row
 # These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
 _TEXT_EQUALS = "98"
@@ -147,13 +150,21 @@ class ScanCollector:
         self.lineage.tables.append(table)
         self._rt_indexes.append(int(rt_index))
         scope = expressions.Scope(self.names, table, self.parameters, rt_index)
-        for part in expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else ():
+        parts = expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else []
+        scan.is_complete = node[""] == "SEQSCAN"
+        for part in parts:
+            bound_count = len(scan.equal) + len(scan.ranges)
+            conjunct_count = len(scan.conjuncts)
             with suppress(expressions.Untranslatable):
                 self._add_parameter(scan, scope, part, params)
             with suppress(expressions.Untranslatable):
                 _add_filter(scan, scope, part)
             with suppress(expressions.Untranslatable):
                 self._add_folded(node, scope, part, params)
+            if len(scan.conjuncts) == conjunct_count:
+                scan.is_complete = False
+            elif len(scan.equal) + len(scan.ranges) > bound_count:
+                scan.restated.append(scan.conjuncts[-1])
 
     def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
@@ -277,18 +288,18 @@ class ScanCollector:
         return node[""] == "SEQSCAN" and id(node) in self.lineage.positions and not node["qual"]
 
     def _add_extremes(self, node: Node) -> None:
-        """Gives each aggregate a scan of one row, if all of them are a min or a max of an integer or a time."""
+        """Gives each aggregate a scan of one row, if all of them are a min or a max that the shards can sort by."""
         calls = [
             expression for expression in tree.walk([node["targetlist"], node["qual"]]) if expression[""] == "AGGREF"
         ]
         keys = [key for call in calls if (key := self._extreme_key(node, call))]
-        if not self._is_unfiltered(node["lefttree"]) or len(keys) < len(calls):
+        number = self.lineage.positions.get(id(node["lefttree"]), -1)
+        if number < 0 or not self.scans[number].is_complete or len(keys) < len(calls):
             return
-        number = self.lineage.positions[id(node["lefttree"])]
         for call, key in zip(calls, keys, strict=True):
             # A scan has only one order, so another order needs another scan of the table.
             if self.scans[number].first_by not in (None, [key]):
-                self.scans.append(Scan(self.scans[number].table))
+                self.scans.append(replace(self.scans[number], equal=list(self.scans[number].equal)))
                 self.lineage.tables.append(self.lineage.tables[number])
                 self._rt_indexes.append(self._rt_indexes[number])
                 number = len(self.scans) - 1
@@ -301,10 +312,9 @@ class ScanCollector:
         if name not in ("min", "max") or call["aggfilter"] or len(call["args"]) != 1:
             return None
         origin = self.lineage.origin(node, call["args"][0]["expr"])
-        if (
-            origin is None
-            or self.lineage.tables[origin.scan].columns[origin.column].type not in types.STORED_AS_INTEGERS
-        ):
+        if origin is None or self.lineage.tables[origin.scan].columns[origin.column].type not in _SORTED_TYPES:
+            return None
+        if not self.names.collation(call["inputcollid"]).is_bytewise:
             return None
         return SortKey(origin.column, name == "max", False)
 
@@ -366,6 +376,23 @@ class ScanCollector:
             return None
         scans, order, is_full_order = self._ordered_scans(top["lefttree"], top)
         return TopN(scans[0], order, is_full_order, expressions.shard_sql(", ".join(limits))) if scans else None
+
+    def offset_parameter(self, top: Node) -> int:
+        """Returns the position of the parameter that is the OFFSET of the LIMIT node `top` and nothing else, if that
+        node only counts the sorted rows of a scan. Otherwise it returns -1.
+        """
+        sort = top["lefttree"]
+        while sort[""] == "RESULT" and sort["lefttree"] and not (sort["qual"] or sort["resconstantqual"]):
+            sort = sort["lefttree"]
+        if not top["limitOffset"] or sort[""] != "SORT" or sort["lefttree"][""] != "SEQSCAN":
+            return -1
+        position = expressions.Scope(self.names, None, self.parameters).translate(top["limitOffset"]).parameter
+        uses = [
+            node
+            for node in tree.walk([self.statement["planTree"], self.statement["subplans"]])
+            if node.get("paramkind") == ParamKind.PARAM_EXTERN and int(node["paramid"]) == position + 1
+        ]
+        return position if len(uses) == 1 else -1
 
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages, or None if it cannot.
@@ -552,6 +579,11 @@ def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
         if left.uses_row != right.uses_row:
             operand, bound, operator = (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
             scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
+    if part[""] == "OPEXPR" and scope.names.operator(part["opno"]) == "~~":
+        with suppress(expressions.Untranslatable):  # an ESCAPE clause is not understood
+            text, pattern = map(scope.translate, part["args"])
+            if text.type in types.TEXTS and not pattern.uses_row:
+                scan.patterns.append(RangeFilter(text.compared, "~~", expressions.shard_sql(pattern.sql)))
     if not item.may_fail or _fails_for_all_rows(scope, part):
         scan.conjuncts.append(item.sql)
         scan.has_like = scan.has_like or _searches_with_like(scope, part)

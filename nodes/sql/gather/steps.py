@@ -7,16 +7,19 @@ work in bytes. The gateway runs a computation on its event loop if that is small
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from operator import itemgetter
+import re
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
-from nodes.sql.gather import changes, indexes, reads, rows
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, RowFilter
-from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.estimates import UNKNOWN, TableStatistics
+from nodes.sql.gather import changes, indexes, ordered_ranges, reads, rows, scan_order
+from nodes.sql.gather.ordered_ranges import Window
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
+from nodes.sql.gather.row_filters import RowFilter
+from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
 from nodes.sql.schema import TableDef
 from nodes.sql.values import collations, types
@@ -25,12 +28,16 @@ from txstore.protocol.requests import Value
 
 VALUE_BYTES = 20  # each parameter, constant or array element adds this to the `size` of a `PlanRead`
 
+# This matches the characters before the first wildcard of a LIKE pattern, or enough of them to bound an index.
+_FIXED_START = re.compile(r"(?:[^\\%_]|\\.){0,200}", re.DOTALL)
+_ESCAPED = re.compile(r"\\(.)", re.DOTALL)
+
 
 class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     """Computes the `ReadPlan` for a scan, from the `values` of the statement's parameters, whose types are
     `parameters`.
 
-    `sources` has the table and the rows of each scan that restricts this one. The next six fields are as in
+    `sources` has the table and the rows of each scan that restricts this one. The next eight fields are as in
     `RowFilter`. With `shards`, it reads only there, and uses no index, because the entries of an index are on other
     shards than their rows.
     """
@@ -49,7 +56,10 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     after: dict[str, list[Any]] | None = None
     last: list[Any] | None = None
     projection: tuple[int, ...] = ()
+    offset: int = 0
+    tries: int = 0
     shards: list[str] = []
+    statistics: TableStatistics = UNKNOWN
 
     @property
     def size(self) -> int:
@@ -62,23 +72,32 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         return VALUE_BYTES * sum(map(len, lists)) + rows.cost(packed) + sum(map(len, self.scan.conjuncts))
 
     def run(self, _: object = None) -> ReadPlan:
-        scan = self.scan
-        equal = []
-        for equality in scan.equal:
-            if (values := self._values(equality)) is not None:
-                comparable = comparable_values(equality, values)
-                equal.append(([equality.compared], [(value,) for value in comparable]))
-        ranges = [(bound.compared, bound.operator, self._compute(bound.computed)[0]) for bound in scan.ranges]
-        row_filter = RowFilter(
-            equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_full_order, self.after
-        )
-        row_filter.last = self.last
-        row_filter.projection = self.projection
+        row_filter = self.row_filter()
         if not self.shards:
-            return reads.find(self.context, self.stored, row_filter)
+            return reads.find(self.context, self.stored, row_filter, self.statistics)
         read_plan = reads.find(self.context, IndexedTable(self.stored.table), row_filter)
         read_plan.parts = {shard: fragments for shard, fragments in read_plan.parts.items() if shard in self.shards}
         return read_plan
+
+    def row_filter(self) -> RowFilter:
+        equal = []
+        is_complete = self.scan.is_complete
+        for equality in self.scan.equal:
+            if (values := self._values(equality)) is not None:
+                equal.append((equality, comparable_values(equality, values)))
+            elif equality.source is None:
+                is_complete = False  # an index cannot apply this equality, whose conjunct counts as restated
+        row_filter = filter_of(self.scan, equal, self.values)
+        row_filter.is_complete = is_complete
+        row_filter.order = self.order
+        row_filter.limit = self.limit
+        row_filter.is_full_order = self.is_full_order
+        row_filter.after = self.after
+        row_filter.last = self.last
+        row_filter.projection = self.projection
+        row_filter.offset = self.offset
+        row_filter.tries = self.tries
+        return row_filter
 
     def _values(self, equal: EqualityFilter) -> Sequence[Value] | None:
         """Returns the values that an equality allows, or None if they are not known."""
@@ -87,8 +106,42 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
             return None if source is None else equal.constants + [row[equal.source[1]] for row in rows.unpack(*source)]
         return fixed_values(equal, self.values, self.parameters)
 
-    def _compute(self, texts: ShardSql) -> list[Value]:
-        return ComputeValues(texts, self.values).run()
+
+class EstimateScans(msgspec.Struct, array_like=True, tag="estimate"):
+    """Computes the cost of each of these reads, by the number of its scan (scan_order.py)."""
+
+    result_type: ClassVar[Any] = dict[int, float | None]
+
+    planned: dict[int, PlanRead]
+
+    @property
+    def size(self) -> int:
+        return sum([read.size for read in self.planned.values()])
+
+    def run(self, _: object = None) -> dict[int, float | None]:
+        return {
+            number: scan_order.cost_of(read.stored, read.row_filter(), read.statistics, len(read.context.shards.live))
+            for number, read in self.planned.items()
+        }
+
+
+def filter_of(scan: Scan, equal: Sequence[tuple[EqualityFilter, list[Value]]], values: list[Any]) -> RowFilter:
+    """Returns the filter of a scan for the `values` of the parameters. `equal` has the comparable values."""
+    tuples = [([equality.compared], [(value,) for value in allowed]) for equality, allowed in equal]
+    row_filter = RowFilter(tuples, scan.conjuncts, values, restated=scan.restated, is_complete=scan.is_complete)
+    row_filter.ranges = [
+        (bound.compared, bound.operator, ComputeValues(bound.computed, values).run()[0]) for bound in scan.ranges
+    ]
+    row_filter.patterns = [
+        (like.compared, _fixed_start(ComputeValues(like.computed, values).run()[0] or "")) for like in scan.patterns
+    ]
+    return row_filter
+
+
+def _fixed_start(pattern: str) -> str:
+    """Returns the text with which every match of a LIKE pattern begins."""
+    match = _FIXED_START.match(pattern)
+    return "" if match is None else _ESCAPED.sub(r"\1", match[0])
 
 
 def fixed_values(equal: EqualityFilter, values: list[Any], parameters: list[str]) -> Sequence[Value] | None:
@@ -143,6 +196,7 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
     index: TableDef
     entries: PackedRows
     projection: tuple[int, ...] = ()  # see `RowFilter`
+    residual: tuple[list[str], list[Any]] | None = None  # see `ReadPlan`
 
     @property
     def size(self) -> int:
@@ -150,7 +204,9 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
     def run(self, _: object = None) -> FragmentsByShard:
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
-        return reads.by_keys(self.context, self.table, keys, self.projection)
+        conjuncts, params = self.residual or ([], [])
+        row_filter = RowFilter([], conjuncts, params, projection=self.projection)
+        return reads.read(self.context, self.table, keys, row_filter) if keys else {}
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
@@ -203,54 +259,25 @@ class NewRows(msgspec.Struct, array_like=True, tag="new"):
 
 
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
-    """Keeps only the rows that certainly come first, when each shard has sent its first `limit` rows. Unless the order
-    `is_full_order`, the rows that equal the last one are dropped too, because others like them may be missing."""
+    """Merges the answers to a window, each of which has a shard's name and packed rows (ordered_ranges.py).
 
-    result_type: ClassVar[Any] = bytes
+    It returns the fields of `Merged`, with the rows packed.
+    """
+
+    result_type: ClassVar[Any] = tuple[bytes, int, bool]
 
     table: TableDef
-    packed: PackedRows
-    order: list[SortKey]
-    is_full_order: bool
-    limit: int
+    answers: list[tuple[str, PackedRows]]
+    window: Window
 
     @property
     def size(self) -> int:
-        return rows.cost(self.packed)
+        return rows.cost([piece for _, packed in self.answers for piece in packed])
 
-    def run(self, _: object = None) -> bytes:
-        unpacked = rows.unpack(self.table, self.packed)
-        return rows.pack(top_rows(self.table, unpacked, self.order, self.is_full_order, self.limit))
-
-
-def top_rows(
-    table: TableDef, candidates: list[Row], order: list[SortKey], is_full_order: bool, limit: int
-) -> list[Row]:
-    """Does the work of `TakeTopN` on unpacked rows. Ties come in the order of their keys."""
-    sort_keys = [(key, _row_sort_key(table, key)) for key in order]
-    candidates = rows.in_key_order(table, candidates)
-    # Each sort is stable, so the first key decides if it is sorted last.
-    for key, key_of in reversed(sort_keys):
-        candidates.sort(key=key_of, reverse=key.is_descending)
-    candidates = candidates[:limit]
-    if not is_full_order and candidates:
-        last = [key_of(candidates[-1]) for _, key_of in sort_keys]
-        candidates = [row for row in candidates if [key_of(row) for _, key_of in sort_keys] != last]
-    return candidates
-
-
-def _row_sort_key(table: TableDef, order: SortKey) -> Callable[[Row], Any]:
-    """Returns the function that gives a row's `sort_key` for one key of an order."""
-    column = table.columns[order.column]
-    if table.is_stored_index:  # its keys are such bytes already
-        return itemgetter(order.column)
-    return lambda row: sort_key(table, order, types.comparable(column.type, row[order.column]))
-
-
-def sort_key(table: TableDef, order: SortKey, compared: Value) -> bytes:
-    """Returns bytes that sort like a comparable value. The caller reverses a descending order."""
-    is_least = compared is None and order.nulls_first != order.is_descending
-    return b"" if is_least else indexes.encode(table.columns[order.column].type, compared)
+    def run(self, _: object = None) -> tuple[bytes, int, bool]:
+        answers = [(shard, rows.unpack(self.table, packed)) for shard, packed in self.answers]
+        merged = ordered_ranges.merge(self.table, self.window, answers)
+        return rows.pack(merged.rows), merged.skipped, merged.is_truncated
 
 
 class InsertRows(msgspec.Struct, array_like=True, tag="insert rows"):

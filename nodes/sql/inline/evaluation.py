@@ -142,6 +142,7 @@ class PlanRun(ABC):
         self.context = context
         self.is_searching = False  # the round that it has just yielded may read a snapshot
         self.scanned_rows = 0  # that the shards have looked at
+        self.estimated_rows: dict[int, float] = {}  # of that round, by the id of a table or an index, for EXPLAIN
         self.result: list[Row] = []
         self.row_count = 0
         self.checks: list[ConstraintCheck] = []  # the caller runs or defers them

@@ -8,8 +8,9 @@ Its operators are built once for each plan, so that a run only fills in keys:
     round 2   ScanOperator(product)   Lookup(product, by the lines' product_id)
     last      SQLite joins, sorts and limits these rows (evaluation.py)
 
-Each operator has chosen its index, and has its SQL and its encoders ready. It knows no shard and no store, and does no
-I/O: it returns fragments, which work at a snapshot as well as under locks.
+Each operator has listed its access paths, and keeps the SQL of those that it has used. If it has a choice, the costs of
+gather/costs.py decide at each run. It knows no shard and no store, and does no I/O: it returns fragments, which work at
+a snapshot as well as under locks.
 
 *Invariant*: the operators find every row that the general search of gather/reads.py finds, and take the same locks.
 With too many rows they raise one of the FALLBACKS, and that search runs.
@@ -18,21 +19,26 @@ With too many rows they raise one of the FALLBACKS, and that search runs.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
-from itertools import chain, product
+from itertools import chain, product, takewhile
 from math import prod
 
 from nodes.sql import sizes
 from nodes.sql.binding import KeyLocator, column_list, snapshot_of
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, RowFilter, Tuples
+from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, reads, scan_order
+from nodes.sql.gather.access_paths import AccessPath
+from nodes.sql.gather.costs import NO_ESTIMATOR, Choice
+from nodes.sql.gather.ordered_ranges import FirstRows, Window
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.row_filters import RowFilter, Tuples, shape_of
 from nodes.sql.gather.rows import Row
-from nodes.sql.gather.steps import ComputeValues, comparable_values, fixed_values, top_rows
+from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, fixed_values
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.locks import RowLocks, WaitPolicy
-from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect, SortKey
+from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import check_copies
@@ -41,6 +47,7 @@ from txstore.protocol.requests import Value
 MAX_ROWS = 500  # a statement reads at most this many rows
 MAX_VALUES = 10_000  # one fragment returns at most this many values
 MAX_TEXTS = 8  # the SQL of a lookup depends on its number of keys, and it caches this many variants
+MAX_ROUNDS = 64  # a plan caches this many of the rounds that its runs have taken
 
 
 class Lookup:
@@ -64,12 +71,17 @@ class Lookup:
         self._texts: dict[tuple[int, ...], tuple[str, str, tuple[int, int]]] = {}
 
     def fragments(
-        self, context: ReadContext, keys: Tuples, values: list[Value], lists: list[list[Value]], limit: int
+        self,
+        context: ReadContext,
+        keys: Tuples,
+        values: list[Value],
+        lists: list[list[Value]],
+        window: Window | None = None,
     ) -> dict[str, Fragment]:
         """Returns one fragment for each shard that may have rows with these key prefixes.
 
-        `values` are the parameters of the conditions, and `lists` has the values of each further equality. A `limit` of
-        0 asks for all rows.
+        `values` are the parameters of the conditions, and `lists` has the values of each further equality. Without a
+        `window`, it asks for all rows.
         """
         by_shard: dict[int, Tuples] = {}
         if self._is_routed:
@@ -79,13 +91,16 @@ class Lookup:
             by_shard = dict.fromkeys(context.shards.live, keys)
         values = values[: self.value_count] + [value for listed in lists for value in listed]
         lengths = [len(listed) for listed in lists]
-        return {
-            f"s{shard}": self._fragment(context, shard_keys, values, lengths, limit)
-            for shard, shard_keys in by_shard.items()
-        }
+        fragments = {}
+        for shard, shard_keys in by_shard.items():
+            name = f"s{shard}"
+            # One more row than `max_rows` shows that the shard has too many.
+            skipped, count = (0, self.max_rows + 1) if window is None else window.share_of(name)
+            fragments[name] = self._fragment(context, shard_keys, values, lengths, skipped, count)
+        return fragments
 
     def _fragment(
-        self, context: ReadContext, keys: Tuples, values: list[Value], lengths: list[int], limit: int
+        self, context: ReadContext, keys: Tuples, values: list[Value], lengths: list[int], skipped: int, count: int
     ) -> Fragment:
         table = self.table
         shape = (len(keys), *lengths)
@@ -94,14 +109,13 @@ class Lookup:
                 self._texts.clear()
             self._texts[shape] = self._text(len(keys), lengths)
         sql, snapshot_sql, condition = self._texts[shape]
-        # One more row than `max_rows` shows that the shard has too many.
-        params = values + [value for key in keys for value in key] + [limit or self.max_rows + 1]
+        params = values + [value for key in keys for value in key] + ([count, skipped] if self.order else [count])
         locks = reads.locks_of(context, table, self._locator, keys)
         fragment = Fragment(context.statement, sql, params, [(table.id, table.version)], locks, False, snapshot_sql)
         fragment.condition = condition
         has_few_keys = bool(self._keyed) and len(params) <= reads.MAX_KEYS_ON_LOOP
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
-        fragment.is_narrow = has_few_keys or (self._stops_early and 0 < limit <= reads.MAX_KEYS_ON_LOOP)
+        fragment.is_narrow = has_few_keys or (self._stops_early and skipped + count <= reads.MAX_KEYS_ON_LOOP)
         fragment.is_scan = self._is_scan
         if context.wait != WaitPolicy.WAIT:
             fragment.rows = RowLocks(context.mode, context.wait, 0)
@@ -117,44 +131,104 @@ class Lookup:
                 conjuncts.append(reads.one_of(compared, length, count))
                 count += length * len(compared)
         where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
-        order = f" ORDER BY {', '.join([reads.sort_key_sql(table, key) for key in self.order])}" if self.order else ""
+        limit = f" LIMIT ?{count + 1}"
+        if self.order:
+            order = ", ".join([reads.sort_key_sql(table, key) for key in self.order])
+            limit = f" ORDER BY {order}{limit} OFFSET ?{count + 2}"
+            count += 1
         head = f"SELECT * FROM (SELECT {column_list(table)} FROM "
-        tail = f"{where}{order} LIMIT ?{count + 1}) WHERE {sizes.byte_limit_sql(table.columns, MAX_RESULT_BYTES)}"
+        tail = f"{where}{limit}) WHERE {sizes.byte_limit_sql(table.columns, MAX_RESULT_BYTES)}"
         start = len(head) + len(table.physical)
         return head + table.physical + tail, head + snapshot_of(table, count + 2) + tail, (start, start + len(where))
 
 
-class ScanOperator:
-    """Finds the rows of the scan `number`. The scans in `done` have run before it, and may give it keys. If it has an
-    `order`, its first rows are enough."""
+class PathReader:
+    """Holds the lookups of one access path of a scan, whose filter has the form `shape`."""
 
-    def __init__(self, plan: GatherPlan, number: int, done: set[int], order: list[SortKey] | None) -> None:
+    def __init__(self, table: TableDef, path: AccessPath, shape: RowFilter) -> None:
+        self.path = path
+        self._table = table
+        self._shape = shape
+        self._keyed = path.keys[: path.depth]
+        self._compared = [exprs[0] for exprs, _ in shape.equal]
+        self._lookups: dict[bool, list[Lookup]] = {}
+        # The lookup of the rows applies the conditions that the index lacks, so that later scans get fewer keys.
+        self.by_key = Lookup(table, len(table.primary_key), RowFilter([], () if path.is_exact else shape.conjuncts))
+
+    def lookups(self, is_limited: bool) -> list[Lookup]:
+        """Returns the lookups that together make the search."""
+        if is_limited not in self._lookups:
+            path = self.path
+            shape = self._shape
+            if path.index is None:
+                others = [equal for equal in shape.equal if equal[0][0] not in self._keyed]
+                filters = [replace(shape, equal=others, order=shape.order if is_limited else [])]
+            else:
+                filters = access_paths.entry_filters(path, shape, is_limited)
+            self._lookups[is_limited] = [
+                Lookup(path.index or self._table, path.depth, replace(each, limit=int(is_limited))) for each in filters
+            ]
+        return self._lookups[is_limited]
+
+    def keys(self, wanted: list[list[Value]]) -> tuple[Tuples, list[list[Value]]]:
+        """Returns the key prefixes, and the values of the other equalities. `wanted` has the values of all equalities.
+        Raises NeedsPostgres.
+        """
+        # Each part of the key takes the shortest list of values that an equality gives it.
+        choices: dict[str, list[Value]] = {compared: [value] for compared, value in self.path.tested.items()}
+        lists = []
+        for compared, values in zip(self._compared, wanted, strict=True):
+            if compared not in self._keyed:
+                lists.append(values)
+            elif len(values) <= len(choices.get(compared, values)):
+                choices[compared] = values
+        parts = [choices[compared] for compared in self._keyed]
+        if prod(map(len, parts)) + sum(map(len, lists)) > MAX_ROWS:
+            raise NeedsPostgres("it names too many keys")
+        keys = list(product(*parts))
+        if len(keys) > 1:
+            check_copies(chain.from_iterable(keys))
+        return keys, lists
+
+
+class Search:
+    """Holds the first read of a scan in one run: the `fragments` of each of its `lookups`.
+
+    It is that of the index, if the path has one. With a `window`, it reads only the first rows.
+    """
+
+    def __init__(self, operator: ScanOperator, reader: PathReader, window: Window | None) -> None:
+        self.operator = operator
+        self.reader = reader
+        self.window = window
+        self.lookups = reader.lookups(window is not None)
+        self.fragments: list[dict[str, Fragment]] = []
+        self.choice: Choice | None = None  # only if statistics have estimated it
+
+
+class ScanOperator:
+    """Finds the rows of the scan `number`. The scans in `done` have run before it, and may give it keys."""
+
+    def __init__(self, plan: GatherPlan, number: int, done: frozenset[int]) -> None:
         self.number = number
         self.scan = scan = plan.scans[number]
-        stored = plan.tables[scan.table]
-        table = stored.table
+        self.stored = plan.tables[scan.table]
+        self.top_n = plan.top_n if plan.top_n is not None and plan.top_n.scan == number else None
         self._parameters = plan.parameters
+        self._is_only_scan = len(plan.scans) == 1 and isinstance(plan.inline_plan, InlineSelect)
         self._equal = [equal for equal in scan.equal if equal.source is None or equal.source[0] in done]
-        # The choice of an index depends on which expressions have values, and not on these values. So a filter with
-        # placeholders serves for all runs.
-        shape = RowFilter([([equal.compared], [(None,)]) for equal in self._equal], scan.conjuncts)
-        shape.ranges = [(bound.compared, bound.operator, None) for bound in scan.ranges]
-        shape.order = order or []
-        shape.limit = int(order is not None)
-        self.index = reads.best_index(stored, shape)
-        if self.index is None:
-            key_parts = [table.columns[position].sql for position in table.primary_key]
-            depth = len(shape.keys(key_parts)[0])
-            shape.equal = [equal for equal in shape.equal if equal[0][0] not in key_parts[:depth]]
-        else:
-            key_parts = [key.compared for key in indexes.detail_of(self.index).keys]
-            (entry,), shape = reads.index_search(self.index, table, shape)
-            depth = len(entry)
-        self._keyed = key_parts[:depth]
-        self._ranges = [bound for bound in scan.ranges if bound.compared in key_parts[depth : depth + 1]]
-        self.is_limited = shape.limit == 1
-        self.search = Lookup(self.index or table, depth, shape)
-        self.by_key = Lookup(table, len(table.primary_key), RowFilter())
+        self._shape = shape_of(scan, self._equal, scan.first_by if self.top_n is None else self.top_n.order)
+        self._shape.is_full_order = self.top_n is None or self.top_n.is_full_order
+        self._paths = access_paths.candidates(self.stored, self._shape)
+        self._readers: dict[int, PathReader] = {}  # by the id of the index, or 0
+        obvious = _obvious_path(self._paths)
+        self._obvious = None if obvious is None else self._reader(obvious)
+
+    def _reader(self, path: AccessPath) -> PathReader:
+        id = 0 if path.index is None else path.index.id
+        if id not in self._readers:
+            self._readers[id] = PathReader(self.stored.table, path, self._shape)
+        return self._readers[id]
 
     def context(self, base: ReadContext) -> ReadContext:
         """Returns `base` with the locks that this scan needs. A read at a snapshot takes none."""
@@ -162,78 +236,150 @@ class ScanOperator:
             return base
         return ReadContext(base.statement, base.shards, self.scan.writes, self.scan.wait, row_mode=self.scan.row_mode)
 
-    def fragments(
-        self, base: ReadContext, values: list[Value], rows_by_scan: dict[int, list[Row]], limit: int
-    ) -> dict[str, Fragment]:
-        """Returns the first read, which is that of the index if it has one. It is empty if no row can match.
+    def search(self, run: SelectRun) -> Search | None:
+        """Returns the first read, or None if no row can match. Raises NeedsPostgres."""
+        wanted = [self._values_of(equal, run) for equal in self._equal]
+        if not all(wanted):
+            return None
+        if (reader := self._obvious) is not None:
+            keys, lists = reader.keys(wanted)
+            if self._needs_no_estimate(reader.path, keys, run):
+                return self._filled(
+                    Search(self, reader, None), run, keys, lists, run.values if reader.path.index is None else []
+                )
+        row_filter = self._filter(wanted, run)
+        if row_filter.is_empty:
+            return None
+        search = self._cheapest(row_filter, run)
+        path = search.reader.path
+        keys, lists = search.reader.keys(wanted)
+        bounds = [value for _, value in access_paths.entry_bounds(path, row_filter)]
+        return self._filled(search, run, keys, lists, run.values if path.index is None else bounds)
 
-        `values` are the statement's parameters, and `rows_by_scan` has the rows of the earlier scans. Raises
-        NeedsPostgres.
-        """
-        # Each part of the key takes the shortest list of values that an equality gives it. Other equalities become
-        # conditions.
-        choices: dict[str, list[Value]] = {}
-        lists = []
-        for equal in self._equal:
-            wanted = self._values_of(equal, values, rows_by_scan)
-            if not wanted:
-                return {}
-            if equal.compared not in self._keyed:
-                lists.append(wanted)
-            elif len(wanted) <= len(choices.get(equal.compared, wanted)):
-                choices[equal.compared] = wanted
-        parts = [choices[compared] for compared in self._keyed]
-        if prod(map(len, parts)) + sum(map(len, lists)) > MAX_ROWS:
-            raise NeedsPostgres("it names too many keys")
-        if self.index is not None:
-            # An index has encoded keys. Its only conditions are the ranges on the next key.
-            index_keys = indexes.detail_of(self.index).keys
-            parts = [
-                [indexes.encode(index_keys[position].type, value) for value in part]
-                for position, part in enumerate(parts)
-            ]
-            bounds = [ComputeValues(bound.computed, values).run()[0] for bound in self._ranges]
-            values = [indexes.encode(index_keys[len(parts)].type, bound) for bound in bounds]
+    def cost(self, run: SelectRun) -> float | None:
+        """Returns the cost of reading the scan now, as scan_order.py needs it."""
+        row_filter = self._filter([self._values_of(equal, run) for equal in self._equal], run)
+        statistics = run.estimator.of(self.stored.table)
+        return scan_order.cost_of(self.stored, row_filter, statistics, len(run.context.shards.live))
+
+    def _needs_no_estimate(self, path: AccessPath, keys: Tuples, run: SelectRun) -> bool:
+        """Returns whether the obvious path is certainly good enough for these keys."""
+        if run.estimator.context is not None:  # EXPLAIN shows the estimates
+            return False
+        limit = self._limit(run)
+        if path.is_unique:
+            return (len(keys) <= costs.FEW_KEYS or len(self._paths) == 1) and not 0 < limit < len(keys)
+        if limit or path.index is None:
+            return not limit
+        statistics = run.estimator.of(self.stored.table)
+        found = statistics.rows * statistics.equal_selectivity(path.keys[: path.depth], keys)
+        return found * costs.ENTRY_COST < costs.SCAN_COST or not costs.is_known(statistics)
+
+    def _limit(self, run: SelectRun) -> int:
+        """Returns how many first rows the scan needs, or 0 for all."""
+        if self.top_n is not None and run.first_rows is not None:
+            return run.first_rows.limit
+        return 0 if self.scan.first_by is None else self.scan.first_count
+
+    def _filter(self, wanted: list[list[Value]], run: SelectRun) -> RowFilter:
+        row_filter = filter_of(self.scan, list(zip(self._equal, wanted, strict=True)), run.values)
+        row_filter.order = self._shape.order
+        row_filter.is_full_order = self._shape.is_full_order
+        row_filter.limit = self._limit(run)
+        if self.top_n is not None and run.first_rows is not None:
+            row_filter.offset = run.first_rows.skippable
+            row_filter.tries = run.first_rows.tries
+        return row_filter
+
+    def _cheapest(self, row_filter: RowFilter, run: SelectRun) -> Search:
+        """Chooses the path. Raises NeedsPostgres before any read if that would probably find too many rows."""
+        table = self.stored.table
+        statistics = run.estimator.of(table)
+        choice = costs.choose(self.stored, row_filter, statistics, self._paths)[0]
+        path = choice.path
+        reader = self._reader(path)
+        expected = choice.found
+        window = None
+        if choice.limit:
+            lookups = reader.lookups(True)
+            window = ordered_ranges.window_of(choice, table, run.context.shards, row_filter.tries, len(lookups) == 1)
+            if window.max_rows > lookups[0].max_rows:  # the filter may still leave few rows
+                window = None
+                expected += choice.offset
+        is_known = costs.is_known(statistics)
+        is_reliable = is_known and (path.index is not None or not row_filter.other_conditions)
+        is_whole_index = path.index is not None and not (window or path.depth or path.is_bounded or path.is_partial)
+        if is_whole_index or (is_reliable and expected > MAX_ROWS):
+            raise NeedsPostgres("it would find too many rows")
+        if self._is_only_scan and len(self._paths) > 1 and path.index is None and not (window or path.depth):
+            raise NeedsPostgres("no index helps, so the shards should run the statement")
+        search = Search(self, reader, window)
+        search.choice = choice if is_known else None
+        return search
+
+    def _filled(
+        self, search: Search, run: SelectRun, keys: Tuples, lists: list[list[Value]], values: list[Value]
+    ) -> Search:
+        """Gives the search its fragments. An index has encoded keys, and no other conditions than its bounds."""
+        path = search.reader.path
+        if path.index is not None:
+            keys = access_paths.encoded_prefixes(path, keys)
             lists = []
-        keys = list(product(*parts))
-        if len(keys) > 1:
-            check_copies(chain.from_iterable(keys))
-        return self.search.fragments(self.context(base), keys, values, lists, limit)
+        context = self.context(run.context)
+        search.fragments = [lookup.fragments(context, keys, values, lists, search.window) for lookup in search.lookups]
+        return search
 
-    def _values_of(self, equal: EqualityFilter, values: list[Value], rows_by_scan: dict[int, list[Row]]) -> list[Value]:
+    def _values_of(self, equal: EqualityFilter, run: SelectRun) -> list[Value]:
         """Returns the distinct values that an equality allows, in comparable form."""
         wanted: Sequence[Value] | None
         if equal.source is None:
-            wanted = fixed_values(equal, values, self._parameters)
+            wanted = fixed_values(equal, run.values, self._parameters)
         else:
             scan, column = equal.source
-            wanted = equal.constants + [row[column] for row in rows_by_scan[scan]]
+            wanted = equal.constants + [row[column] for row in run.rows_by_scan[scan]]
         if wanted is None:
             raise NeedsPostgres("only PostgreSQL can read its keys")
         return comparable_values(equal, wanted)
 
 
+def _obvious_path(paths: list[AccessPath]) -> AccessPath | None:
+    """Returns the path by a unique key, or the only one that has nothing but values for its keys, or else None."""
+    if len(paths) == 1:
+        return paths[0]
+    plain = [path for path in paths if path.depth and not (path.is_bounded or path.allowed or path.tested)]
+    is_only = len(paths) == 2 and plain == paths[1:] and not paths[0].is_bounded
+    return next((path for path in plain if path.is_unique or is_only), None)
+
+
 class SearchOperators:
-    """Holds the scan operators of a plan, grouped into the rounds in which they run.
+    """Holds the scan operators of a plan, for each of the rounds that its runs have taken.
 
     `fallbacks` counts the runs in a row that were left to PostgreSQL, so that the gateway can stop trying the inline
-    plan.
+    plan. The gateway sets the `estimator` for the run that it begins next.
     """
 
     def __init__(self, plan: GatherPlan) -> None:
         self.fallbacks = 0
-        self.rounds: list[list[ScanOperator]] = []
-        earlier: set[int] = set()
-        for scans in plan.rounds:
-            self.rounds.append([ScanOperator(plan, number, earlier, _order_of(plan, number)) for number in scans])
-            earlier.update(scans)
+        self.estimator = NO_ESTIMATOR
+        self._plan = plan
+        self._rounds: dict[tuple[frozenset[int], int], tuple[scan_order.Round, dict[int, ScanOperator]]] = {}
 
-
-def _order_of(plan: GatherPlan, scan: int) -> list[SortKey] | None:
-    """Returns the order in which the scan's first rows are enough, or None if all are needed."""
-    if plan.top_n is not None and plan.top_n.scan == scan:
-        return plan.top_n.order
-    return plan.scans[scan].first_by
+    def next_round(self, run: SelectRun, leading: int) -> list[ScanOperator]:
+        """Returns the operators that the run reads with next, or [] at its end. `leading` is as in scan_order.py."""
+        plan = self._plan
+        done = frozenset(run.rows_by_scan)
+        if (known := self._rounds.get((done, leading))) is None:
+            if len(self._rounds) >= MAX_ROUNDS:
+                self._rounds.clear()
+            by_form = scan_order.by_form(plan, done, leading)
+            known = by_form, {number: ScanOperator(plan, number, done) for number in [*by_form.ready, *by_form.rivals]}
+            self._rounds[done, leading] = known
+        next_round, operators = known
+        numbers = next_round.ready
+        if next_round.rivals:
+            scan_costs = {number: operators[number].cost(run) for number in next_round.rivals}
+            numbers = scan_order.by_cost(plan, next_round, scan_costs)
+        return [operators[number] for number in numbers]
 
 
 def search_operators(plan: GatherPlan, inline_plan: InlineSelect) -> SearchOperators:
@@ -247,102 +393,119 @@ class SelectRun(PlanRun):
     def __init__(self, inline_plan: InlineSelect, gathered: GatherStatement, context: ReadContext) -> None:
         super().__init__(gathered, context)
         self.values: list[Value] = []  # of the parameters, as the engine stores them
+        self.rows_by_scan: dict[int, list[Row]] = {}  # in the order of their reads
+        self.first_rows: FirstRows | None = None  # of a LIMIT
         self.is_searching = True
         self._inline_plan = inline_plan
-        self._top_limit = 0  # of the scan that gives the order for a LIMIT; 0 means all its rows
-        self._is_truncated = False  # that scan has more rows
+        self._operators = search_operators(gathered.plan, inline_plan)
+        self.estimator = NO_ESTIMATOR
+        # These three describe the latest read of the scan that gives the order for a LIMIT.
+        self._is_truncated = False
+        self._is_skipping = False
+        self._skipped = 0
 
     def rounds(self) -> Rounds:
         """Yields up to two reads for each round of scans: their searches, and then the rows to which index entries
         point.
 
-        If a LIMIT has read too few rows for a full result, it begins again with more.
+        If a LIMIT has read too few rows for a full result, it reads that scan and the later ones again.
         """
         plan = self.gathered.plan
-        values = evaluation.stored_values(self.gathered)
-        self.values = values
-        wanted = self._choose_limit(values)
+        self.estimator = self._operators.estimator
+        self.values = values = evaluation.stored_values(self.gathered)
+        limited = -1
+        if plan.top_n is not None:
+            wanted, offset = [int(value or 0) for value in ComputeValues(plan.top_n.limit, values).run()]
+            self.first_rows = FirstRows(plan, wanted, offset)
+            limited = plan.top_n.scan
+        leading = limited
         while True:
-            self._is_truncated = False
-            rows_by_scan: dict[int, list[Row]] = {}
-            for operators in search_operators(plan, self._inline_plan).rounds:
-                searches = [
-                    scan_operator.fragments(self.context, values, rows_by_scan, self._limit(scan_operator))
-                    for scan_operator in operators
-                ]
-                answers = (yield _together(searches)) if any(searches) else {}
-                lookups = [
-                    self._on_searched(*pair, answers, rows_by_scan) for pair in zip(operators, searches, strict=True)
-                ]
-                answers = (yield _together(lookups)) if any(lookups) else {}
-                for operator, lookup in zip(operators, lookups, strict=True):
-                    rows_by_scan[operator.number] += self._take(operator.by_key, lookup, answers)
-                if sum(map(len, rows_by_scan.values())) > min(MAX_ROWS, self.context.max_rows):
+            while operators := self._operators.next_round(self, leading):
+                searches = [search for operator in operators if (search := operator.search(self)) is not None]
+                parts = _together([fragments for search in searches for fragments in search.fragments])
+                self._note_estimates(searches, is_lookup=False)
+                answers = (yield parts) if parts else {}
+                self.rows_by_scan.update({operator.number: [] for operator in operators})
+                lookups = [self._on_searched(search, answers) for search in searches]
+                if any(lookups):
+                    self._note_estimates(searches, is_lookup=True)
+                    answers = yield _together(lookups)
+                    for search, lookup in zip(searches, lookups, strict=True):
+                        for _, found in self._take(search.reader.by_key, lookup, answers):
+                            self.rows_by_scan[search.operator.number] += found
+                if sum(map(len, self.rows_by_scan.values())) > min(MAX_ROWS, self.context.max_rows):
                     raise NeedsPostgres("it finds too many rows")
-            by_table: dict[int, list[Row]] = {}
-            for scan, scanned in rows_by_scan.items():
-                by_table.setdefault(plan.scans[scan].table, []).extend(scanned)
-            self.result = evaluation.select(plan, self._inline_plan, values, by_table)
-            self.row_count = len(self.result)
-            if not self._is_truncated or len(self.result) >= wanted:
+            self._evaluate()
+            if self.first_rows is None or not self._is_truncated or self.row_count >= self.first_rows.wanted:
                 break
-            self._top_limit *= reads.LIMIT_GROWTH
+            self.first_rows.grow(self.row_count, self._is_skipping)
+            self.rows_by_scan = dict(takewhile(lambda item: item[0] != limited, self.rows_by_scan.items()))
+            self._is_truncated = False
+            self._skipped = 0
+            leading = -1
         yield {}
 
-    def _choose_limit(self, values: list[Value]) -> int:
-        """Returns the statement's LIMIT or 0, and sets how many rows the scan that gives its order reads first.
+    def _evaluate(self) -> None:
+        """Computes the result from the rows of all scans."""
+        plan = self.gathered.plan
+        by_table: dict[int, list[Row]] = {}
+        for scan, scanned in self.rows_by_scan.items():
+            by_table.setdefault(plan.scans[scan].table, []).extend(scanned)
+        values = ordered_ranges.after_skipping(plan, self.values, self._skipped) if self._skipped else self.values
+        self.result = evaluation.select(plan, self._inline_plan, values, by_table)
+        self.row_count = len(self.result)
 
-        That is LIMIT + OFFSET + 1, because one more row shows whether the last one has ties.
-        """
-        if (top_n := self.gathered.plan.top_n) is None:
-            return 0
-        wanted, offset = [int(value or 0) for value in ComputeValues(top_n.limit, values).run()]
-        self._top_limit = wanted + offset + 1 if wanted > 0 and offset >= 0 else 0
-        return wanted
+    def _note_estimates(self, searches: list[Search], is_lookup: bool) -> None:
+        """Sets the `estimated_rows` of the next round, for EXPLAIN."""
+        if self.estimator.context is None:
+            return
+        self.estimated_rows = {}
+        for search in searches:
+            choice = search.choice
+            if choice is not None and (choice.path.index is not None or not is_lookup):
+                id = (search.reader.by_key if is_lookup else search.lookups[0]).table.id
+                self.estimated_rows[id] = self.estimated_rows.get(id, 0) + (
+                    choice.matches if is_lookup else choice.found
+                )
 
-    def _is_top_n(self, operator: ScanOperator) -> bool:
-        top_n = self.gathered.plan.top_n
-        return top_n is not None and top_n.scan == operator.number
-
-    def _limit(self, operator: ScanOperator) -> int:
-        """Returns how many first rows the operator's scan needs, or 0 for all."""
-        if not operator.is_limited:
-            return 0
-        limit = self._top_limit if self._is_top_n(operator) else operator.scan.first_count
-        return limit if limit <= operator.search.max_rows else 0
-
-    def _on_searched(
-        self, operator: ScanOperator, search: dict[str, Fragment], answers: Answers, rows_by_scan: dict[int, list[Row]]
-    ) -> dict[str, Fragment]:
+    def _on_searched(self, search: Search, answers: Answers) -> dict[str, Fragment]:
         """Takes the answers to a search. Stores the rows, or returns the read of those to which the entries of an index
         point.
         """
-        rows = self._take(operator.search, search, answers)
-        if 0 < (limit := self._limit(operator)) <= len(rows):
-            top_n = self.gathered.plan.top_n if self._is_top_n(operator) else None
-            self._is_truncated |= top_n is not None
-            if operator.search.order:
-                is_full_order = top_n is None or top_n.is_full_order
-                rows = top_rows(operator.search.table, rows, operator.search.order, is_full_order, limit)
+        operator = search.operator
+        index = search.reader.path.index
+        window = search.window
+        pieces: list[tuple[str, list[Row]]] = []
+        for lookup, fragments in zip(search.lookups, search.fragments, strict=True):
+            pieces += self._take(lookup, fragments, answers)
+        if window is None:
+            rows = [row for _, piece in pieces for row in piece]
+        else:
+            merged = ordered_ranges.merge(search.lookups[0].table, window, pieces)
+            rows = merged.rows
+            if operator.top_n is not None:
+                self._is_truncated = merged.is_truncated
+                self._is_skipping = window.offset > 0
+                self._skipped = merged.skipped
         if len(rows) > MAX_ROWS:
             raise NeedsPostgres("it finds too many rows")
-        rows_by_scan[operator.number] = rows if operator.index is None else []
-        if operator.index is None:
+        if index is None:
+            self.rows_by_scan[operator.number] = rows
             return {}
-        keys = [indexes.row_key(operator.index, entry) for entry in rows]
-        return operator.by_key.fragments(operator.context(self.context), keys, [], [], 0)
+        keys = [indexes.row_key(index, entry) for entry in rows]
+        return search.reader.by_key.fragments(operator.context(self.context), keys, self.values, [])
 
-    def _take(self, lookup: Lookup, fragments: dict[str, Fragment], answers: Answers) -> list[Row]:
-        """Returns the rows of these fragments, and removes their answers, which come next on their shards."""
-        rows: list[Row] = []
+    def _take(self, lookup: Lookup, fragments: dict[str, Fragment], answers: Answers) -> list[tuple[str, list[Row]]]:
+        """Returns each fragment's shard and rows, and removes their answers, which come next on their shards."""
+        pieces = []
         for shard in fragments:
             answer = answers[shard][0]
             answers[shard] = answers[shard][1:]  # a copy, because a shard on this node may still use the same list
             self.scanned_rows += max(len(answer.rows), answer.scanned)
             if len(answer.rows) > lookup.max_rows:
                 raise NeedsPostgres("a shard has more rows than it has sent")
-            rows += answer.rows
-        return rows
+            pieces.append((shard, answer.rows))
+        return pieces
 
 
 def _together(searches: list[dict[str, Fragment]]) -> FragmentsByShard:

@@ -17,7 +17,7 @@ PUSHED_DOWN = [
     "SELECT * FROM accounts WHERE id = $1",
     "SELECT balance FROM accounts WHERE id IN ($1, $2) FOR UPDATE",
     "SELECT id FROM accounts WHERE open ORDER BY balance FOR UPDATE SKIP LOCKED",
-    "SELECT id FROM accounts WHERE id > $1 ORDER BY id LIMIT $2 OFFSET $3",
+    "SELECT id FROM accounts WHERE id > $1 ORDER BY id LIMIT $2",
     "SELECT count(*), sum(balance), avg(balance), min(owner), max(id), count(DISTINCT open) FROM accounts",
     "SELECT DISTINCT owner FROM accounts WHERE owner LIKE $1 AND balance BETWEEN 1 AND 5 ORDER BY 1 DESC NULLS LAST",
     "SELECT id FROM accounts WHERE owner NOT LIKE 'a!%' ESCAPE '!'",
