@@ -83,7 +83,7 @@ def test_an_operator_ends_the_root_cause_and_the_statistics_name_its_victim(
     check_page(window, "statements")
     page.locator("tbody a").first.click()
     expect(page.locator(".tx-tree li li")).to_contain_text("Read accounts, by key (id)")
-    expect(page.locator(".tx-figures")).to_contain_text(re.compile(r"Plan hits\d+\s%\s*Evaluatorshards"))
+    expect(page.locator("section", has_text="Plan hits")).to_contain_text(re.compile(r"\d+\s%\s*Evaluator: shards"))
     check_page(window, "statement")
     window.open("/admin/tables/")
     page.get_by_role("link", name="accounts").click()
