@@ -66,7 +66,7 @@ class LauncherProcess:
 
     def start_up(self) -> None:
         """Starts `up` with the checkout's own packages."""
-        self.start([str(self._checkout / ".venv/bin/python"), "manage.py", "up"])
+        self.start([str(self._checkout / ".venv/bin/python"), "manage.py", "up", "--with-parent"])
 
     def admin_dsn(self) -> str:
         password = (self.data_dir.path / "admin-password").read_text().strip()

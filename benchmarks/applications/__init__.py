@@ -63,18 +63,15 @@ def measure(name: str, directory: Path, options: argparse.Namespace) -> dict[str
         if not flows:
             raise SystemExit(f"no flow matches {options.flows}; {name} has {', '.join(drivers[0].flows)}")
         _time_tours(running, drivers, flows, options.tours, results)
-        checked = []
+        summary: dict[str, Any] = figures.summary(flows)
+        (results / "times.md").write_text(figures.report(name, flows) + "\n")
+        print(figures.report(name, flows), flush=True)
         if running.up is not None and options.checks_rows:
             running.stop_caching_tables()
-            checked = tours.explained_tour(drivers, flows, options.tours)
-    report = figures.report(name, flows)
-    (results / "report.md").write_text(report + "\n")
-    print(report, flush=True)
-    summary: dict[str, Any] = figures.summary(flows)
-    if checked:
-        summary["rows_within"] = rows_read.percent_within(checked)
-        (results / "rows-read.md").write_text(rows_read.report(checked, max_characters=None) + "\n")
-        print(rows_read.report(checked))
+            checked = tours.explained_tour(drivers, [flow.name for flow in flows], options.tours)
+            summary["rows_within"] = rows_read.percent_within(checked)
+            (results / "rows-read.md").write_text(rows_read.report(checked, max_characters=None) + "\n")
+            print(rows_read.report(checked))
     print(f"The statements and the full lists are in {results}", flush=True)
     return summary | {"flows": [asdict(flow) | {"counts": dict(flow.counts)} for flow in flows]}
 

@@ -109,21 +109,21 @@ def _counting(counters: Callable[[], Counter[str]], counts: Counter[str]) -> Cal
     return lambda is_start: (counts.subtract if is_start else counts.update)(counters())
 
 
-def explained_tour(drivers: list[Driver], flows: list[FlowFigures], tour: int) -> list[RowsRead]:
+def explained_tour(drivers: list[Driver], flows: list[str], tour: int) -> list[RowsRead]:
     """Runs the flows once more, and compares the rows that each distinct statement reads at its first occurrence."""
     results = []
     for flow in flows:
-        runs = [driver.run(flow.name, tour, prefix) for driver, prefix in zip(drivers, rows_read.EXPLAINS, strict=True)]
+        runs = [driver.run(flow, tour, prefix) for driver, prefix in zip(drivers, rows_read.EXPLAINS, strict=True)]
         if problem := _failure(runs):
-            flow.problems.append(f"tour with EXPLAIN: {problem}")
+            results.append(RowsRead(flow, "", None, 0, "", f"the flow failed {problem}"))
         peers = {explained.form: explained for explained in runs[1].explained}
         for ours in runs[0].explained:
             theirs = peers.get(ours.form)
             if theirs is None or ours.error or theirs.error:
                 error = ours.error or (theirs.error if theirs else "only txstore got it")
-                results.append(RowsRead(flow.name, ours.sql, None, 0, "", error))
+                results.append(RowsRead(flow, ours.sql, None, 0, "", error))
             else:
-                results.append(RowsRead.of(flow.name, ours.sql, ours.plan, theirs.plan))
+                results.append(RowsRead.of(flow, ours.sql, ours.plan, theirs.plan))
     return results
 
 
