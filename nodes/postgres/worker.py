@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
@@ -21,13 +22,14 @@ from nodes.postgres.client.builds import BUILD_SQL
 from nodes.postgres.client.connection import PostgresConnection, PostgresLost
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
 from nodes.postgres.planning.analysis import analyse
-from nodes.postgres.planning.templates import make_template
+from nodes.postgres.planning.templates import analyse_as_template
 from nodes.postgres.server.confinement import missing_features
 from nodes.sql.binding import Binder
 from nodes.sql.databases import database_def
+from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.past_privileges import Reader
-from nodes.sql.plan import BoundStatement, Plan, PlanKind, PreparedRequest
-from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
+from nodes.sql.plan import BoundStatement, PlanKind, PreparedRequest
+from nodes.sql.prepare import PlanCache, PlanKey, fitted, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import StoreError, TooLarge
@@ -35,8 +37,8 @@ from txstore.protocol.comments import uncommented
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
 # The node's event loop decodes and binds plans up to this size.
-MAX_CACHED_CHARACTERS = 10_000
-MAX_CACHED_BYTES = 64 << 10
+MAX_CACHED_CHARACTERS = 50_000
+MAX_CACHED_BYTES = 256 << 10
 MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
 
 MAX_REPORTED_ENTRIES = 10  # see `report_broken`
@@ -235,7 +237,7 @@ def with_database[T](
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
     """A task that plans a request's statements and binds their parameters.
 
-    It also makes templates (planning/templates.py) for the statements whose numbers are in `templates`. The result
+    The statements whose numbers are in `templates` get templates if they can (planning/templates.py). The result
     includes the small plans, which the node caches. `catalog_ts` and `layer` are as in `with_database`.
     """
 
@@ -250,39 +252,34 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
 
     def run(self, evaluator: Evaluator) -> PreparedRequest:
         plans: dict[int, msgspec.Raw] = {}
-        # For each `PlanKey`, which begins with the text, this has the number of its first statement and its plan.
-        firsts: dict[Any, tuple[int, Binder]] = {}
+        firsts: dict[Binder, int] = {}  # the number of the first statement with each plan
+        by_key: dict[PlanKey, Binder] = {}
         same_plan_as: dict[int, int] = {}
         planned_bytes = 0
 
-        def binder_of(number: int) -> Binder:
+        def planned(number: int) -> tuple[Statement, Binder]:
             nonlocal planned_bytes
-            key = key_of(self.statements[number])
-            if key in firsts:
-                same_plan_as[number], binder = firsts[key]
-                return binder
-            now_us = self.statements[number].now_us or self.now_us
-            binder = with_database(
-                evaluator,
-                self.catalog_ts,
-                lambda database: _binder(database, self.statements[number], now_us),
-                self.layer,
-                self.statements[number].context,
-            )
+            statement = self.statements[number]
+            key = key_of(statement)
+            if (binder := by_key.get(key)) is None or (templated := fitted(statement, binder)) is None:
+                task = partial(self._planned, number)
+                templated, binder = with_database(evaluator, self.catalog_ts, task, self.layer, statement.context)
+                by_key[key] = binder
+            if firsts.setdefault(binder, number) != number:
+                same_plan_as[number] = firsts[binder]
+                return templated, binder
             encoded = msgspec.msgpack.encode(binder.plan)
-            firsts[key] = (number, binder)
             planned_bytes += len(encoded)
             if planned_bytes > MAX_PLANNED_BYTES and number:
                 raise TooLarge(f"the statements' plans have over {MAX_PLANNED_BYTES} bytes together: split the request")
             is_small = len(encoded) + sum(memoryview(plan).nbytes for plan in plans.values()) <= MAX_CACHED_BYTES
-            if is_small and len(key[0]) <= MAX_CACHED_CHARACTERS and not self.catalog_ts:
+            if is_small and len(statement.sql) <= MAX_CACHED_CHARACTERS and not self.catalog_ts:
                 plans[number] = msgspec.Raw(encoded)
-            return binder
+            return templated, binder
 
-        prepared = prepare(self.statements, binder_of, self.shards, self.now_us)
-        if spread := [
-            at for at, bound in enumerate(prepared.bound_statements) if _spreads_values(self.statements[at], bound)
-        ]:
+        prepared = prepare(len(self.statements), planned, self.shards, self.now_us)
+        bound = prepared.bound_statements
+        if spread := [at for at in range(len(bound)) if _spreads_values(self.statements[at], bound[at])]:
             # Plan again, so that these statements are gathered. Such plans are not for the node's cache.
             statements = [
                 replace(statement, in_pages=True) if at in spread else statement
@@ -290,28 +287,34 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             ]
             return replace(replace(self, statements=statements, templates=[]).run(evaluator), plans={})
         prepared.plans = plans
-        for number, binder in firsts.values():
-            is_long = len(self.statements[number].sql) > MAX_CACHED_CHARACTERS  # only its template can be kept
-            if number in self.templates and (number in plans or is_long):
-                self._add_template(evaluator, prepared, number, binder.plan)
-        prepared.pack(same_plan_as if prepared.bound_statements else {})
+        # Binding may have adapted a plan to the values, as for an INSERT of arrays.
+        prepared.pack({at: first for at, first in same_plan_as.items() if bound and _is_alike(bound[at], bound[first])})
         return prepared
 
-    def _add_template(self, evaluator: Evaluator, prepared: PreparedRequest, number: int, own: Plan) -> None:
-        """Adds a template for the statement with this number and the plan `own`, if a small one can be made."""
+    def _planned(self, number: int, database: EmbeddedDatabase) -> tuple[Statement, Binder]:
+        """Does what `PlanCache.find` does in this worker's cache, and has PostgreSQL analyse a text that it lacks."""
         statement = self.statements[number]
-        if len(statement.params) != len(own.parameters):
-            return
-        with suppress(Exception):  # the statement has its own plan, so not even a bug here should fail it
-            template = with_database(
-                evaluator,
-                0,
-                lambda database: make_template(database, key_of(statement), own),
-                self.layer,
-                statement.context,
-            )
-            if template is not None and len(encoded := msgspec.msgpack.encode(template)) <= MAX_CACHED_BYTES:
-                prepared.templates[number] = msgspec.Raw(encoded)
+        plans = process.plans
+        if (found := plans.find(statement, database.entries)) is not None:
+            return found
+        # The node asks for no template if it has one, but a long text may have too many values for its event loop.
+        is_long = len(statement.sql) > 2 * MAX_ELEMENTS
+        wants_template = number in self.templates or (is_long and plans.wants_template(statement, database.entries))
+        key = key_of(statement)
+        now_us = statement.now_us or self.now_us
+        with _positions_with_comments(statement.sql):
+            if wants_template:
+                binder = plans.put(statement, analyse_as_template(database, key, now_us, len(statement.params)))
+                if (templated := fitted(statement, binder)) is not None:
+                    return templated, binder
+            return statement, plans.put(statement, analyse(database, key, now_us))
+
+
+def _is_alike(bound: BoundStatement, other: BoundStatement) -> bool:
+    """Returns whether two statements with the same `Plan` also run the same gathered one."""
+    if bound.gathered is None or other.gathered is None:
+        return bound.gathered is other.gathered
+    return bound.gathered.plan == other.gathered.plan
 
 
 def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:
@@ -331,17 +334,6 @@ class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
     def run(self, _: object = None) -> dict[str, str]:
         build = dict(process.connected(DatabaseDef()).connection.rows(BUILD_SQL))
         return build | {"missing_confinement": " and ".join(missing_features())}
-
-
-def _binder(database: EmbeddedDatabase, statement: Statement, now_us: int) -> Binder:
-    """Returns a statement's plan from this worker's cache, or has PostgreSQL analyse it."""
-    key = key_of(statement)
-    binder = process.plans.get(key, database.entries)
-    if binder is None:
-        with _positions_with_comments(statement.sql):
-            binder = Binder(analyse(database, key, now_us))
-        process.plans.put(key, binder, len(msgspec.msgpack.encode(binder.plan)))
-    return binder
 
 
 @contextmanager

@@ -10,24 +10,34 @@ which gives PostgreSQL's error and its position.
 from __future__ import annotations
 
 import re
+from itertools import islice
 
 import msgspec
 
 from nodes.sql import schema
+from nodes.sql.plan import Template
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
 from nodes.sql.values.text_format import is_small_number
-from txstore.protocol.lexer import split_literals
-from txstore.protocol.quoting import quote_literal
+from txstore.protocol.lexer import IN_LIST_START, PLAIN_STRING, split_literals
 
-MAX_ELEMENTS = 200  # of an array or an IN list that becomes a parameter
+MAX_ELEMENTS = 1_000  # a longer array or IN list gets another template, which takes no lock for each value in advance
 MAX_JSON_CONTAINERS = 5_000
 STRING = "string"
+INTEGER_LIST = "integer list"
 INET = "INET"
 INTERVAL = "INTERVAL"
 
-_STRING = re.compile(r"(?:'[^']*+')+|[eE]'(?:[^'\\]++|\\\\|'')*'")
+# These are further kinds of literals, and the parts of their names.
+_LIST = " list"
+_STRING_LIST = STRING + _LIST
+_UUID_LIST = "uuid" + _LIST
+_LONG = ", long"
+
+_STRING = re.compile(PLAIN_STRING)
+_ITEM = re.compile(f"-?[0-9]++|{PLAIN_STRING}")
 _INTEGER = re.compile(r"(?!-0+\Z)-?[0-9]{1,40}")  # a cast of the literal -0 to a float loses the sign
+_INTEGERS = re.compile(r"\{[0-9]++(?:,[0-9]++)*+\}")
 _DECIMAL = re.compile(r"(?!-[0.]+(?:e|\Z))-?[0-9]{1,40}(?:\.[0-9]{1,40})?(?:e[-+][0-9]{1,2})?")
 _DATE = "[12][0-9]{3}-[0-9]{2}-[0-9]{2}"
 _TIME = r"(?:[01][0-9]|2[0-3]):[0-5][0-9](?::[0-5][0-9](?:\.[0-9]{1,6})?)?"
@@ -44,17 +54,14 @@ _FORMS = {
 }
 # Valid JSON may still be refused as JSONB: for the character NUL, or for a number with a huge exponent.
 _REFUSED_IN_JSONB = re.compile(r"\\u0000|[eE][-+]?[0-9]{4,}+\s*+(?:[,\]}]|\Z)")
-# These match the text before the first literal of an IN list, and that between two of its literals.
-_LIST_START = re.compile(r"(?<!NOT) IN ?\( ?\Z", re.I)
-_LIST_SEPARATOR = re.compile("(::uuid)?, {0,2}")
-_INTEGER_KINDS = frozenset([sign + type for sign in ("", "-") for type in (schema.INT, schema.BIGINT)])
 
 
 class SplitText:
     """Holds a text as its `literals`, and the `pieces` before each.
 
     For `a = 1 AND b = 'x'`, the pieces are `a = `, ` AND b = ` and "", the literals are `1`, `'x'` and "", and the
-    `kinds` are INT, STRING and "". A literal's kind is "" if it cannot be replaced.
+    `kinds` are INT, STRING and "". A literal's kind is "" if it cannot be replaced. The values of an IN list are one
+    literal.
     """
 
     __slots__ = ("kinds", "literals", "pieces")
@@ -73,76 +80,113 @@ class SplitText:
             [piece + replacements.get(position, self.literals[position]) for position, piece in enumerate(self.pieces)]
         )
 
-    def masked(self, mask: int) -> str:
-        """Returns the text in which some literals are replaced by their kinds, which serves as the key of a template.
+    def masked(self, template: Template) -> str:
+        """Returns the text in which the template's literals are replaced by their kinds, which serves as its key.
 
-        Bit n of `mask` stands for the n-th literal. Each kind is enclosed in NULs, which no valid statement has, so the
-        result cannot equal a client's text.
+        Each kind is enclosed in NULs, which no valid statement has, so the result cannot equal a client's text.
         """
-        return self.replaced(
-            {position: f"\0{kind}\0" for position, kind in enumerate(self.kinds) if mask >> position & 1}
-        )
+        masks = {position: f"\0{self.kinds[position]}\0" for position in template.literals}
+        for position in template.lengths:
+            masks[position] *= len(self.elements(position))
+        for position, first in template.ties.items():
+            masks[position] = f"\0{first}\0"
+        return self.replaced(masks)
+
+    def values(self, template: Template) -> list[str] | None:
+        """Returns the texts for the parameters of a template of this shape, or None if the literals do not fit it."""
+        for position, first in template.ties.items():
+            if self.literals[position] != self.literals[first]:
+                return None
+        if not template.lengths:
+            return [self.value(position) for position in template.literals]
+        values: list[str] = []
+        for position in dict.fromkeys(template.literals):
+            items = self.elements(position) if position in template.lengths else [self.value(position)]
+            if len(items) != template.lengths.get(position, 1):
+                return None
+            values += items
+        return values
 
     def value(self, at: int) -> str:
-        """Returns the literal at this position, without its quotes and escapes if it is a string."""
+        """Returns the literal at this position: a string without its quotes and escapes, and a list as an array."""
         literal = self.literals[at]
-        if self.kinds[at] != STRING:
+        kind = self.kinds[at]
+        if kind == schema.INT:
             return literal
-        # A string is '…', or else E'…' whose only escape is a doubled backslash.
-        content = literal[1:-1] if literal[0] == "'" else literal[2:-1].replace("\\\\", "\\")
-        return content.replace("''", "'")
+        if kind.startswith(INTEGER_LIST):
+            return "{" + ",".join(_ITEM.findall(literal)) + "}"
+        if self.is_list(at):
+            return arrays.to_text(self.elements(at), str)
+        return _unquoted(literal) if kind.startswith(STRING) else literal
 
-    def with_lists_as_arrays(self) -> str:
-        """Returns the text with `= ANY('{1,2}')` for each `IN (1, 2)`, so that lists of all lengths share a template.
-        Returns "" if it has no such list. Only PostgreSQL's trees show whether both texts mean the same."""
-        pieces = list(self.pieces)
-        literals = list(self.literals)
-        has_lists = False
-        for first in range(len(pieces) - 2):
-            # A list begins with this literal if a comma follows it, and `IN (` is among the last characters before it.
-            separator = _LIST_SEPARATOR.fullmatch(pieces[first + 1])
-            start = _LIST_START.search(pieces[first], max(0, len(pieces[first]) - 6)) if separator else None
-            if separator is None or start is None:
-                continue
-            cast = separator[1] or ""
-            end = first + 1
-            while end < len(pieces) - 1 and pieces[end].rstrip(" ") == f"{cast},":
-                end += 1
-            if pieces[end].startswith(f"{cast})") and (array := self._array(range(first, end), cast)):
-                has_lists = True
-                # The array takes the place of the first literal. The others become empty, so that all positions stay.
-                blanks = [""] * (end - first - 1)
-                pieces[first:end] = [f"{pieces[first][: start.start()]} = ANY(", *blanks]
-                literals[first:end] = [array, *blanks]
-                pieces[end] = pieces[end].removeprefix(cast)
-        return "".join([piece + literals[position] for position, piece in enumerate(pieces)]) if has_lists else ""
+    def is_list(self, at: int) -> bool:
+        return _LIST in self.kinds[at]
 
-    def _array(self, elements: range, cast: str) -> str:
-        """Returns the array constant of the literals at these positions, or "" unless they are all integers or all
-        strings.
+    def is_long(self, at: int) -> bool:
+        """Returns whether this list, or this string if it is an array, may have more than MAX_ELEMENTS."""
+        return self.kinds[at].endswith(_LONG)
+
+    def elements(self, at: int) -> list[str]:
+        """Returns the values of the list at this position."""
+        return [item if item[-1] != "'" else _unquoted(item) for item in _ITEM.findall(self.literals[at])]
+
+    def first_two(self, at: int) -> str:
+        """Returns the text of the first two values of the list at this position."""
+        cast = "::uuid" if self.kinds[at].startswith(_UUID_LIST) else ""
+        _, second = islice(_ITEM.finditer(self.literals[at]), 2)
+        return self.literals[at][: second.end()] + cast
+
+    def with_parameters(self, parameters: dict[tuple[int, int], str], ties: dict[int, int]) -> str:
+        """Returns the text with the SQL of `parameters` in place of literals. A key has a literal's position, and the
+        number of one value of a list or -1. For a whole list, `IN (…)` becomes `= ANY(…)`.
         """
-        kinds = {self.kinds[position] for position in elements}
-        values = [self.value(position) for position in elements]
-        if kinds <= _INTEGER_KINDS and not cast:
-            return "'{" + ",".join(values) + "}'::bigint[]"
-        if kinds == {STRING}:
-            return quote_literal(arrays.to_text(values, str)) + (cast and f"{cast}[]")
-        return ""
+        by_position: dict[int, list[str]] = {}
+        for place in sorted(parameters):
+            by_position.setdefault(place[0], []).append(parameters[place])
+        parts: list[str] = []
+        for position, piece in enumerate(self.pieces):
+            items = by_position.get(ties.get(position, position), [self.literals[position]])
+            if (ties.get(position, position), -1) in parameters and self.is_list(position):
+                parts.append(IN_LIST_START.sub(_any_or_all, piece))
+            else:
+                parts.append(piece)
+            is_in_rows = len(items) > 1 and piece.rstrip().endswith("((")
+            parts.append(("), (" if is_in_rows else ", ").join(items))
+        return "".join(parts)
+
+
+def _any_or_all(start: re.Match[str]) -> str:
+    return (" <> ALL(" if start["negated"] else " = ANY(") + start["row"]
+
+
+def _unquoted(string: str) -> str:
+    """Returns the value of '…', or of E'…' whose only escape is a doubled backslash."""
+    content = string[1:-1] if string[0] == "'" else string[2:-1].replace("\\\\", "\\")
+    return content.replace("''", "'")
 
 
 def _kind(literal: str) -> str:
-    """Returns STRING, a number's sign and type, or "" for a literal that cannot be replaced.
+    """Returns STRING, a number's sign and type, the kind of a list, or "" for a literal that cannot be replaced.
 
     Literals of one kind are parsed and typed alike. A number's size gives its type, and its sign is an operator.
     """
     if is_small_number(literal):
         return schema.INT
-    if not _DECIMAL.fullmatch(literal):
-        return STRING if _STRING.fullmatch(literal) else ""
-    sign = "-" if literal[0] == "-" else ""
-    if "." in literal or "e" in literal or not -(1 << 63) <= (number := int(literal)) < 1 << 63:
-        return sign + schema.NUMERIC
-    return sign + (schema.INT if -(1 << 31) <= number < 1 << 31 else schema.BIGINT)
+    if _DECIMAL.fullmatch(literal):
+        sign = "-" if literal[0] == "-" else ""
+        if "." in literal or "e" in literal or not -(1 << 63) <= (number := int(literal)) < 1 << 63:
+            return sign + schema.NUMERIC
+        return sign + (schema.INT if -(1 << 31) <= number < 1 << 31 else schema.BIGINT)
+    commas = literal.count(",")
+    length = _LONG if commas >= MAX_ELEMENTS else ""
+    first = _STRING.match(literal)
+    if first is None:
+        return INTEGER_LIST + length if commas and literal[0] not in "eE" else ""
+    if first.end() == len(literal):
+        return STRING + length
+    if literal[first.end()] in ",)":
+        return _STRING_LIST + length
+    return _UUID_LIST + length if literal[first.end()] == ":" else ""
 
 
 def has_plain_form(type: str, value: str) -> bool:
@@ -170,9 +214,11 @@ def as_parameter(type: str, value: str) -> str:
 
 
 def _is_plain_array(element: str, value: str) -> bool:
-    """Does `has_plain_form` for an array. May raise BudgetExceeded, because a text may have many arrays."""
-    LOOP_BUDGET.check(())
-    if value.count(",") >= MAX_ELEMENTS or not arrays.is_plain(value):
+    """Does `has_plain_form` for an array. May raise BudgetExceeded, because a text may have many or long ones."""
+    LOOP_BUDGET.check((value,) if value.count(",") >= MAX_ELEMENTS else ())
+    if element == schema.BIGINT and _INTEGERS.fullmatch(value):
+        return True
+    if not arrays.is_plain(value):
         return False
     values = [item for item in arrays.parse(value, str) if item is not None]
     # `has_plain_form` refuses a lone BOOLEAN, because PostgreSQL simplifies a comparison with that literal.

@@ -440,11 +440,15 @@ class Template(msgspec.Struct, array_like=True):
 
     `literals` says which literals of the text are the plan's last parameters. `casts` computes those casts of their
     values that may fail. PostgreSQL reports such a failure even if the statement finds no row.
+
+    `ties` maps further literals to those whose parameters they share. An IN list is one parameter, unless `lengths` has
+    the number of its values. Each of these is then a parameter, and `literals` names the list for each.
     """
 
     literals: list[int]
     casts: ShardSql
-    has_lists: bool = False  # its IN lists have become arrays (`SplitText.with_lists_as_arrays`)
+    ties: dict[int, int] = {}
+    lengths: dict[int, int] = {}
 
 
 class IndexGain(StrEnum):
@@ -644,7 +648,7 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     """Holds the bound statements of a request, or the error that prevents it (prepare.py).
 
     `error` says which statement cannot run, and why. With `may_be_stale`, a newer catalog might accept it. A worker
-    process returns the `plans` and `templates` that the node should keep, by the number of their statement.
+    process returns the `plans` that the node should keep, by the number of their statement. These may be templates.
 
     Many statements may have the same large plan, which the node's event loop must not decode for each of them. So
     `pack` removes the repeats, and `same_plan_as` maps each such statement to the first one that has its plan.
@@ -655,7 +659,6 @@ class PreparedRequest(msgspec.Struct, array_like=True):
     may_be_stale: bool = False
     plans: dict[int, msgspec.Raw] = {}
     same_plan_as: dict[int, int] = {}
-    templates: dict[int, msgspec.Raw] = {}
 
     def pack(self, same_plan_as: dict[int, int]) -> None:
         """Removes the columns and the gathered plan from each statement whose number is a key of `same_plan_as`."""

@@ -7,17 +7,18 @@ request, on the event loop or in a worker process.
 
 from __future__ import annotations
 
-from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
+from nodes.lru import LruCache
 from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundStatement, GatherPlan, PlanKind, PreparedRequest
+from nodes.sql.plan import BoundStatement, GatherPlan, Plan, PlanKind, PreparedRequest, Template
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import ParameterStyle, style_of
@@ -32,8 +33,10 @@ RESERVED_PREFIX = "txstore_"
 contents. Everybody may read them, except PRIVATE_TABLES and those with SYSTEM_PREFIX."""
 
 LONG_BYTES = 2 << 20  # see `has_long_values`
-MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
-# A template costs a second analysis. After TEMPLATE_ATTEMPTS texts of one shape in a row have found no template, only
+CACHED_BYTES = 32 << 20
+SHAPE_BYTES = 600  # the memory of a `_Shape`, and that for each of its literals
+LITERAL_BYTES = 40
+# A template costs a second typed tree. After TEMPLATE_ATTEMPTS texts of one shape in a row have found no template, only
 # one text in TEMPLATE_RETRY gets another.
 TEMPLATE_ATTEMPTS = 4
 TEMPLATE_RETRY = 32
@@ -67,112 +70,102 @@ def has_long_values(statement: Statement) -> bool:
     return length_of(params.values() if isinstance(params, dict) else params) > LONG_BYTES
 
 
-def _split(statement: Statement) -> SplitText | None:
-    """Splits the statement's text at its literals, or returns None if it gets no template.
-
-    It gets one only if it has literals, is short enough, and comes from an SQL session, whose clients put values into
-    the text.
-    """
+def may_have_template(statement: Statement) -> bool:
+    """Returns whether the statement comes from an SQL session, whose clients put values into the text."""
     if not (statement.as_text or statement.is_described) or statement.page is not None:
+        return False
+    return "\0" not in statement.sql and not isinstance(statement.params, dict)
+
+
+def _split(statement: Statement) -> SplitText | None:
+    """Splits the statement's text at its literals, or returns None if it gets no template."""
+    if not may_have_template(statement):
         return None
-    if "\0" in statement.sql or isinstance(statement.params, dict):
-        return None
-    sql = without_comments(statement.sql)
-    # Every second piece between single quotes is outside of strings. An estimate is enough.
-    if len(sql) > MAX_TEMPLATE_CHARACTERS and sum(map(len, sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:
-        return None
-    split = SplitText(sql)
+    split = SplitText(without_comments(statement.sql))
     return split if any(split.kinds) else None
 
 
-def _template_key(statement: Statement, split: SplitText, literals: int) -> PlanKey:
-    """Returns the key of the template that replaces the literals whose bits are set in `literals`.
+def _template_key(statement: Statement, split: SplitText, template: Template) -> PlanKey:
+    """Returns the key under which a statement finds a template that replaces the same literals as this one.
 
     It has a negative number for the style, which no statement's own key has.
     """
-    return split.masked(literals), -1 - len(statement.params), statement.in_pages, statement.times, statement.context
+    return split.masked(template), -1 - len(statement.params), statement.in_pages, statement.times, statement.context
+
+
+def _with_literals(statement: Statement, split: SplitText, binder: Binder) -> Statement | None:
+    """Returns the statement with its literals as further parameters, or None if the template does not take them."""
+    assert binder.plan.template is not None, "the plan is a template"
+    values = split.values(binder.plan.template)
+    if values is None or len(statement.params) + len(values) != len(binder.plan.parameters):
+        return None
+    if not binder.takes_literals(values):
+        return None
+    types = binder.plan.parameters[-len(values) :]
+    parameters = [as_parameter(types[position], value) for position, value in enumerate(values)]
+    return replace(statement, params=[*statement.params, *parameters])
+
+
+def fitted(statement: Statement, binder: Binder) -> Statement | None:
+    """Returns the statement with the parameters for a plan that was made for it, which may be a template. Returns None
+    if that does not take its values.
+    """
+    if binder.plan.template is None:
+        return statement
+    return _with_literals(statement, SplitText(without_comments(statement.sql)), binder)
 
 
 class _Shape:
-    """Remembers which `literals` were parameters in the last template for texts of one shape, so that the next such
-    text can compute the template's key. A wrong guess only misses the cache.
+    """Remembers the last `template` for texts of one shape, so that the next such text can compute its key. A wrong
+    guess only misses the cache.
 
     `misses` counts the texts in a row that have found no template.
     """
 
     def __init__(self) -> None:
-        self.literals = 0  # a bit for each
+        self.template: Template | None = None
         self.misses = 0
 
 
 class PlanCache:
     """Keeps plans while the entries that they rely on are unchanged, and evicts the least recently used."""
 
-    def __init__(self, size: int = 2_000, weight: int = 4 << 20, is_short_lived: bool = False) -> None:
-        """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form.
-
-        The cache of a transaction with uncommitted schema changes `is_short_lived`.
-        """
-        self._size = size
+    def __init__(self, max_bytes: int = CACHED_BYTES, is_short_lived: bool = False) -> None:
+        """Limits the memory of the plans. That of a transaction with schema changes `is_short_lived`."""
         self._is_short_lived = is_short_lived
-        self._free_bytes = weight
-        # Each plan is stored with its weight. `misses` counts the plans that had to be made, for the metrics.
-        self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
-        self._shapes: dict[int, _Shape] = {}
-        self.misses = 0
+        self._plans: LruCache[PlanKey, Binder] = LruCache(max_bytes)
+        self._shapes: LruCache[int, _Shape] = LruCache(max_bytes // 32)
+        self.misses = 0  # counts the plans that had to be made, for the metrics
 
     def count(self) -> int:
         return len(self._plans)
 
     def get(self, key: PlanKey, catalog: CatalogLookup) -> Binder | None:
         """Returns the plan under this key, or None if there is none or the catalog has made it stale."""
-        cached = self._plans.get(key)
-        if cached is None or (cached[0].valid_version != catalog.version and not _is_valid(cached[0], catalog)):
+        binder = self._plans.get(key)
+        if binder is None or (binder.valid_version != catalog.version and not _is_valid(binder, catalog)):
             return None
-        self._plans.move_to_end(key)
-        return cached[0]
+        return binder
 
-    def put(self, key: PlanKey, binder: Binder, size: int) -> None:
-        """Keeps a new plan, whose encoded form has `size` bytes."""
-        self.misses += 1
-        self._store(key, binder, size)
-
-    def get_template(self, statement: Statement, catalog: CatalogLookup) -> tuple[Statement, Binder] | None:
-        """Returns the statement with its literals as further parameters, and the template that can run it, or else
-        None.
-
-        May raise BudgetExceeded.
+    def find(self, statement: Statement, catalog: CatalogLookup) -> tuple[Statement, Binder] | None:
+        """Returns the statement and its own plan. Or else it returns the statement with its literals as further
+        parameters, and the template that can run it. It returns None if it has neither, and may raise BudgetExceeded.
         """
+        if (binder := self.get(key_of(statement), catalog)) is not None:
+            return statement, binder
         split = _split(statement)
-        if split is None:
+        shape = None if split is None else self._shapes.get(split.shape())
+        if split is None or shape is None or shape.template is None:
             return None
-        templated = self._template_for(statement, split, catalog, has_lists=False)
-        if templated is None and (with_arrays := split.with_lists_as_arrays()):
-            return self._template_for(statement, SplitText(with_arrays), catalog, has_lists=True)
-        return templated
-
-    def _template_for(
-        self, statement: Statement, split: SplitText, catalog: CatalogLookup, has_lists: bool
-    ) -> tuple[Statement, Binder] | None:
-        """Does the work of `get_template` for one form of the text: as it is, or with its IN lists as arrays
-        (`has_lists`).
-        """
-        shape = self._shapes.get(split.shape())
-        if shape is None:
-            return None
-        binder = self.get(_template_key(statement, split, shape.literals), catalog)
-        if binder is None or binder.plan.template is None or binder.plan.template.has_lists != has_lists:
-            return None
-        values = [split.value(position) for position in binder.plan.template.literals]
-        if not binder.takes_literals(values):
+        binder = self.get(_template_key(statement, split, shape.template), catalog)
+        if binder is None or (templated := _with_literals(statement, split, binder)) is None:
             return None
         shape.misses = 0
-        values = list(map(as_parameter, binder.plan.parameters[-len(values) :], values, strict=False))
-        return replace(statement, params=[*statement.params, *values]), binder
+        return templated, binder
 
     def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:
-        """Returns whether the worker should also make a template. Call it before a worker plans the statement, because
-        it counts a miss.
+        """Returns whether the statement should be planned as a template. Call it before a worker plans it, because it
+        counts a miss.
 
         A text with parameters gets a template only at the second miss of its shape, because its literals seldom change.
         So does every text in a short-lived cache.
@@ -181,37 +174,35 @@ class PlanCache:
         if split is None or self.get(key_of(statement), catalog) is not None:
             return False
         shape = self._shape_of(split)
-        if self.get(_template_key(statement, split, shape.literals), catalog) is not None:
-            return False
+        last = shape.template
+        if last and split.values(last) is not None and self.get(_template_key(statement, split, last), catalog):
+            return False  # the template has refused an unusual value, and should stay
         shape.misses += 1
         ignored_misses = 1 if statement.params or self._is_short_lived else 0
         return ignored_misses < shape.misses <= TEMPLATE_ATTEMPTS or shape.misses % TEMPLATE_RETRY == 0
 
-    def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
-        """Keeps the template that was made for this statement. Its encoded form has `size` bytes."""
-        assert binder.plan.template is not None, "the plan is a template"
-        split = SplitText(without_comments(statement.sql))
-        literals = sum([1 << position for position in binder.plan.template.literals])
-        if binder.plan.template.has_lists:
-            # Hits will only reset the misses of the shape with arrays, so those of the original shape are reset here.
-            self._shape_of(split).misses = 0
-            split = SplitText(split.with_lists_as_arrays())
-        self._shape_of(split).literals = literals
-        self._store(_template_key(statement, split, literals), binder, size)
+    def put(self, statement: Statement, plan: Plan) -> Binder:
+        """Keeps the plan or the template that was made for this statement, and returns it."""
+        key = key_of(statement)
+        if plan.template is not None:
+            split = SplitText(key[0])
+            self._shape_of(split).template = plan.template
+            key = _template_key(statement, split, plan.template)
+        if (cached := self._plans.get(key)) is not None and cached.plan == plan:
+            return cached  # a worker has only bound it
+        binder = Binder(plan)
+        self.misses += 1
+        if plan.is_reusable:
+            self._plans.put(key, binder, len(key[0]) + len(msgpack.encode(plan)))
+        return binder
 
     def _shape_of(self, split: SplitText) -> _Shape:
-        if len(self._shapes) > self._size:
-            self._shapes.clear()
-        return self._shapes.setdefault(split.shape(), _Shape())
-
-    def _store(self, key: PlanKey, binder: Binder, size: int) -> None:
-        """Replaces the plan under this key, and evicts the least recently used ones until the rest fit."""
-        self._free_bytes += self._plans.pop(key, (binder, 0))[1]
-        if binder.plan.is_reusable:
-            self._plans[key] = binder, size + len(key[0])
-            self._free_bytes -= size + len(key[0])
-        while len(self._plans) > self._size or self._free_bytes < 0:
-            self._free_bytes += self._plans.popitem(last=False)[1][1]
+        key = split.shape()
+        shape = self._shapes.get(key)
+        if shape is None:
+            shape = _Shape()
+            self._shapes.put(key, shape, SHAPE_BYTES + LITERAL_BYTES * len(split.literals))
+        return shape
 
 
 def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
@@ -236,17 +227,18 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
 
 
 def prepare(
-    statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: ShardMap, now_us: int
+    count: int, planned: Callable[[int], tuple[Statement, Binder]], shards: ShardMap, now_us: int
 ) -> PreparedRequest:
-    """Binds all statements of a request.
+    """Binds the `count` statements of a request.
 
-    `binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
+    `planned` returns the statement with that number, and its plan. `now_us` is the transaction's time. Errors are
     returned in the result; only BudgetExceeded is raised.
     """
     bound_statements: list[BoundStatement] = []
-    for number, statement in enumerate(statements):
+    for number in range(count):
         try:
-            bound_statements.append(_bind(number, statement, binder_of(number), shards, now_us))
+            statement, binder = planned(number)
+            bound_statements.append(_bind(number, statement, binder, shards, now_us))
             if (bound_statements[number].kind == PlanKind.DDL) != (bound_statements[0].kind == PlanKind.DDL):
                 raise _mixed_ddl_error()
         except StoreError as error:

@@ -46,6 +46,12 @@ _PIECE_AND_LITERAL = re.compile(
     (?:(?P<literal>(?:(?:{_STRING}')+|{_ESCAPED_STRING}')(?!')|-?{_NUMBER})|(?P<rest>.*))""",
     re.S | re.X,
 )
+PLAIN_STRING = r"(?:(?:'[^']*+')++|[eE]'(?:[^'\\]++|\\\\|'')*+')"  # its only escape is a doubled backslash
+_LIST_ITEMS = ("-?[0-9]{1,19}+", PLAIN_STRING, f"{PLAIN_STRING}::uuid")
+# These match two or more integers, strings or UUIDs up to the end of their list. Django also writes `IN ((1), (2))`.
+_LIST = re.compile("(?:" + "|".join([rf"{item}(?:,[ \n]*+{item})++" for item in _LIST_ITEMS]) + r")(?=[ \n]*+\))")
+_ROW_LIST = re.compile("(?:" + "|".join([rf"{item}(?:\), \( ?{item})++" for item in _LIST_ITEMS]) + r")(?=\)\))")
+IN_LIST_START = re.compile(r"(?<![\w$])(?P<negated>NOT )?IN ?\((?P<row>\(?)[ \n]*\Z", re.I)
 _COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
 _LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
 
@@ -104,6 +110,7 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
 def split_literals(sql: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last piece.
 
+    The values of an IN list are one literal together, such as `1, 2, 3`, so that its length does not change the pieces.
     From a nested comment or a malformed token on, the rest of the text is one piece. A text with MAX_LITERALS or more
     literals is one piece as a whole.
     """
@@ -114,9 +121,15 @@ def split_literals(sql: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
         literal = match["literal"]
         if literal is None:
             return (*pieces, sql[position:]), (*literals, "")
-        pieces.append(match["piece"])
-        literals.append(literal)
+        piece = match["piece"]
         position = match.end()
+        may_go_on = sql.startswith((",", "),", "::uuid"), position)
+        start = IN_LIST_START.search(piece, max(0, len(piece) - 20)) if may_go_on else None
+        if start and (listed := (_ROW_LIST if start["row"] else _LIST).match(sql, match.start("literal"))):
+            literal = listed[0]
+            position = listed.end()
+        pieces.append(piece)
+        literals.append(literal)
     return (sql,), ("",)
 
 

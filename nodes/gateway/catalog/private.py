@@ -16,7 +16,6 @@ from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, EntryKind, TableDef, TableOrigin
 from txstore.errors import TooLarge
 
-CACHED_PLANS = 200
 CACHED_BYTES = 256 << 10
 
 
@@ -29,7 +28,7 @@ class PrivateCatalog:
 
     def __init__(self, committed: Catalog) -> None:
         self.layer = NO_LAYER
-        self.plans = PlanCache(CACHED_PLANS, CACHED_BYTES, is_short_lived=True)
+        self.plans = PlanCache(CACHED_BYTES, is_short_lived=True)
         self._committed = committed
         self._changed: dict[int, TableDef | None] = {}  # by id; None stands for a committed entry that is dropped
         self._named: dict[str, TableDef] = {}  # the entries of `_changed`, by name

@@ -34,7 +34,7 @@ from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherStatement, InlineSelect, PlanKind
-from nodes.sql.prepare import key_of, prepare
+from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values.text_format import writers_for, written_rows
 from nodes.storage.merge import results_of
@@ -69,9 +69,10 @@ class KnownStatement:
         self._context = context
         self._needs_grants = needs_grants
         # These are the positions of the literals that the template takes as its last parameters. The others are fixed.
-        self._variable = [] if plan.template is None else list(plan.template.literals)
-        self._variable_types = plan.parameters[len(plan.parameters) - len(self._variable) :]
-        self._fixed = [position for position in range(len(sample.literals)) if position not in self._variable]
+        variable = [] if plan.template is None else plan.template.literals
+        self._variable_types = plan.parameters[len(plan.parameters) - len(variable) :]
+        tied = [] if plan.template is None else list(plan.template.ties)
+        self._fixed = sorted(set(range(len(sample.literals))).difference(variable, tied))
         self._fixed_literals = [sample.literals[position] for position in self._fixed]
 
     def fits(self, text: SplitText) -> bool:
@@ -93,9 +94,9 @@ class KnownStatement:
         """
         LOOP_BUDGET.begin(TIME_BUDGET_MS)
         try:
-            if text is not None:
-                literals = [text.value(position) for position in self._variable]
-                if not self._binder.takes_literals(literals):
+            if text is not None and (template := self._binder.plan.template) is not None:
+                literals = text.values(template)
+                if literals is None or not self._binder.takes_literals(literals):
                     return None
                 params = params + [
                     as_parameter(self._variable_types[position], literal) for position, literal in enumerate(literals)
@@ -122,7 +123,6 @@ class KnownStatements:
         self._catalog_version = -1
         self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
         self._read_beginnings: set[str] = set()  # the same for the reads alone
-        self._has_lists = False  # some template has had IN lists
         self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
 
     def find(
@@ -166,11 +166,6 @@ class KnownStatements:
         known = self._known.get((scope, _shape_of(text)))
         if known is not None and known.fits(text):
             return known, text
-        if self._has_lists and (with_arrays := text.with_lists_as_arrays()):
-            text = SplitText(with_arrays)
-            known = self._known.get((scope, _shape_of(text)))
-            if known is not None and known.fits(text):
-                return known, text
         return None, None
 
     def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
@@ -195,15 +190,12 @@ class KnownStatements:
                 planned = self._planned(statement)
         except StoreError, BudgetExceeded:
             return
-        if planned is None or text.literals != SplitText(statement.sql).literals:
+        if planned is None or text.literals != SplitText(without_comments(statement.sql)).literals:
             return
         binder, bound = planned
         needs_grants = must_check_grants(level, bound)
         if not _is_short(bound) or (needs_grants and not bound.grants):
             return
-        if binder.plan.template is not None and binder.plan.template.has_lists:
-            self._has_lists = True
-            text = SplitText(text.with_lists_as_arrays())
         self._beginnings.add(sql[:BEGINNING])
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
@@ -216,13 +208,11 @@ class KnownStatements:
         Returns None unless the plan is cached, and the role may run it.
         """
         gateway = self._gateway
-        binder = gateway.statements.plans.get(key_of(statement), gateway.catalog)
-        if (template := gateway.statements.plans.get_template(statement, gateway.catalog)) is not None:
-            statement, binder = template
-        if binder is None:
+        found = gateway.statements.plans.find(statement, gateway.catalog)
+        if found is None:
             return None
-        bound_statements = prepare([statement], [binder].__getitem__, gateway.host.shards, 0).bound_statements
-        return (binder, bound_statements[0]) if bound_statements else None
+        bound_statements = prepare(1, [found].__getitem__, gateway.host.shards, 0).bound_statements
+        return (found[1], bound_statements[0]) if bound_statements else None
 
 
 def _shape_of(text: SplitText) -> tuple[str, ...]:

@@ -40,7 +40,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
 from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PreparedRequest
-from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
+from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
@@ -322,7 +322,7 @@ class StatementProcessor:
         catalog_ts: int,
         private: PrivateCatalog | None,
     ) -> PreparedRequest:
-        """Has a worker plan and bind the statements, and caches the plans and templates that it returns."""
+        """Has a worker plan and bind the statements, and caches the plans that it returns."""
         work = PlanStatements(statements, self._host.shards, now_us, catalog_ts)
         plans, catalog = self._plans_for(private)
         if private is not None:
@@ -336,9 +336,7 @@ class StatementProcessor:
         prepared.unpack()
         self.statistics.record_planning(statements, prepared, user, (self.clock_us() - begun_us) / 1e6)
         for number, plan in prepared.plans.items():
-            plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
-        for number, plan in prepared.templates.items():
-            plans.put_template(statements[number], Binder(_decode_plan(plan)), len(plan))
+            plans.put(statements[number], _decode_plan(plan))
         return prepared
 
     def _plans_for(self, private: PrivateCatalog | None) -> tuple[PlanCache, CatalogLookup]:
@@ -357,32 +355,30 @@ class StatementProcessor:
             return None
         try:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-                return self._bind_cached(list(statements), now_us, private)
+                return self._bind_cached(statements, now_us, private)
         except Exception:  # mostly BudgetExceeded; a literal that triggers a bug must not crash the node either
             return None
 
     def _bind_cached(
-        self, statements: list[Statement], now_us: int, private: PrivateCatalog | None
+        self, statements: Sequence[Statement], now_us: int, private: PrivateCatalog | None
     ) -> PreparedRequest | None:
         """Binds the statements to their cached plans or templates.
 
         Returns None if one has none, or has too many values.
         """
         plans, catalog = self._plans_for(private)
-        binders: list[Binder] = []
+        planned: list[tuple[Statement, Binder]] = []
         parameters = 0
-        for number, statement in enumerate(statements):
-            binder = plans.get(key_of(statement), catalog)
-            if binder is None and (template := plans.get_template(statement, catalog)) is not None:
-                statement, binder = template
-                statements[number] = statement
-            if binder is None or has_long_values(statement):
+        for original in statements:
+            found = plans.find(original, catalog)
+            if found is None or has_long_values(found[0]):
                 return None
-            binders.append(binder)
+            planned.append(found)
+            statement, binder = found
             parameters += len(statement.params) + (_elements(statement, binder) if binder.has_lists else 0)
             if parameters > MAX_PARAMETERS:
                 return None
-        return prepare(statements, binders.__getitem__, self._host.shards, now_us)
+        return prepare(len(planned), planned.__getitem__, self._host.shards, now_us)
 
 
 def _leave_to_shards(prepared: PreparedRequest, level: AccessLevel | None, may_check_grants: bool) -> bool:

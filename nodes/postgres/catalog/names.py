@@ -46,6 +46,10 @@ class NameResolver:
         """Returns the name of the function with this id."""
         return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
 
+    def volatility(self, id: str) -> str:
+        """Returns "i" if the function with this id is immutable, "s" if it is stable, and "v" if it is volatile."""
+        return self._name("SELECT provolatile FROM pg_proc WHERE oid = ", id)
+
     def is_polymorphic(self, id: str) -> bool:
         """Returns whether the function with this id takes other types than it declares, as through VARIADIC."""
         pseudo_types = "ARRAY(SELECT t.oid FROM pg_type AS t WHERE typtype = 'p')"

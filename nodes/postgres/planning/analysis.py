@@ -19,8 +19,9 @@ the server.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -119,18 +120,37 @@ _INDEXED = """SELECT txstore_indexed(i), NOT indimmediate OR indexprs IS NOT NUL
 FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam WHERE indrelid = {}"""
 
 
-def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
+class TypedStatement(NamedTuple):
+    """Holds a query or a write that PostgreSQL has analysed, but not yet planned.
+
+    `sql` is the client's text, and `stmt` the one that PostgreSQL gets. The statement may refer to the `referenced`
+    entries. `plan` has little more than its types, and `query` is its typed tree.
+    """
+
+    sql: str
+    stmt: text.StatementText
+    identifiers: set[str]
+    referenced: list[TableDef]
+    plan: Plan
+    query: Node
+    runs_code: bool
+    in_pages: bool
+
+
+def analyse(
+    database: EmbeddedDatabase, key: PlanKey, now_us: int = 0, planner: Callable[[TypedStatement], Plan] | None = None
+) -> Plan:
     """Returns the plan of a statement for the embedded database's catalog. Raises PostgreSQL's error, or NotSupported.
 
     `key` has the text, the style of its parameters, whether it must run in pages, its time settings and its context.
-    `now_us` is the time that the literal 'now' stands for.
+    `now_us` is the time that the literal 'now' stands for. A `planner` takes the place of `plan_typed`.
     """
     sql, style, in_pages, database.names.times, database.context = key
     try:
         if style == ParameterStyle.SAVED_ROWS:
             plan = _plan_restore(database, sql)
         else:
-            plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us)
+            plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us, planner)
             numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
             plan.generic_text = generic_text(numbered)
         entry = database.entries.database
@@ -142,7 +162,14 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
         database.names.times = DEFAULT_TIMES
 
 
-def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pages: bool, now_us: int) -> Plan:
+def _analyse(
+    database: EmbeddedDatabase,
+    sql: str,
+    style: ParameterStyle,
+    in_pages: bool,
+    now_us: int,
+    planner: Callable[[TypedStatement], Plan] | None = None,
+) -> Plan:
     """Does the work of `analyse`, once the database has the statement's settings."""
     stmt = without_database(text.read(sql, style), database.entries.database.short_name)
     stmt = with_temp_schema(with_type_names(database.entries, stmt), database.context)
@@ -188,6 +215,14 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
 
     runs_code = plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query)
     _refuse_named_sizes(database, query, runs_code)
+    identifiers = text.identifiers_in(stmt.sql) if edits else identifiers
+    typed = TypedStatement(sql, stmt, identifiers, referenced, plan, query, runs_code, in_pages)
+    return plan_typed(database, typed) if planner is None else planner(typed)
+
+
+def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: TypedStatement | None = None) -> Plan:
+    """Completes `typed.plan`, and returns it. For a template, `written` is the statement with its literals."""
+    sql, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
     if runs_code:
         return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, referenced, lambda: _generic_plan(database, stmt.sql, referenced))
@@ -223,7 +258,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: ParameterStyle, in_pag
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
-    _add_name_dependencies(database, plan, text.identifiers_in(stmt.sql), query, stmt.sql)
+    written = written or typed  # a new overload of a function could take a literal, but not a typed parameter
+    _add_name_dependencies(database, plan, identifiers, written.query, written.stmt.sql)
     return plan
 
 

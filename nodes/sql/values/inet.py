@@ -20,11 +20,12 @@ def normalized(text: str) -> str | None:
         address = ip_address(text.partition("/")[0])
     except ValueError:
         return None
-    if text not in (str(address), f"{address}/{address.max_prefixlen}"):
-        return None
     high, low = divmod(int(address), 1 << 32)
-    # This is an IPv4 address that is mapped to IPv6.
-    if address.version == 6 and high == 0xFFFF:
+    is_mapped = address.version == 6 and high == 0xFFFF  # it is an IPv4 address, which Python prints with dots
+    spellings = [str(address), f"::ffff:{low >> 16:x}:{low & 0xFFFF:x}" if is_mapped else str(address)]
+    if text.removesuffix(f"/{address.max_prefixlen}") not in spellings:
+        return None
+    if is_mapped:
         return f"::ffff:{IPv4Address(low)}"
     if address.version == 6 and high == 0 and low > 1:  # PostgreSQL prints some of these with dots too
         return None

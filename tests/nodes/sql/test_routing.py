@@ -13,6 +13,7 @@ from nodes.sql.prepare import PlanCache
 from nodes.sql.shard_map import ShardMap
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ExpectationFailed
+from txstore.protocol.requests import Statement
 
 LEDGER = "CREATE TABLE ledger (account INT, number BIGINT, note TEXT, PRIMARY KEY (number, account)) SHARD BY (account)"
 
@@ -224,17 +225,16 @@ def test_snapshot_look_ups_by_key_search_both_tables_by_their_keys(sql):
     assert all(step.startswith("SEARCH") and "number=? AND account=?" in step for step in tables)
 
 
-def test_the_cache_keeps_a_few_plans_until_their_tables_change():
+def test_the_cache_keeps_plans_until_their_tables_change():
     schema = Schema(LEDGER)
-    cache = PlanCache(size=2)
+    cache = PlanCache()
 
     def cached(sql):
         catalog = SimpleNamespace(version=schema.engine.catalog_version, table=schema.engine.table_named)
-        return cache.get((sql, 0, False), catalog)
+        return cache.find(Statement(sql), catalog)
 
-    for sql in ("SELECT 1", "SELECT 2", "TABLE ledger"):
-        cache.put((sql, 0, False), Binder(schema.plan(sql)), 1)
-    assert not cached("SELECT 1")
+    for sql in ("SELECT 2", "TABLE ledger"):
+        cache.put(Statement(sql), schema.plan(sql))
     schema.change("CREATE TABLE more (a INT PRIMARY KEY)")
     assert cached("TABLE ledger")
     schema.change("CREATE INDEX ON ledger (note)")

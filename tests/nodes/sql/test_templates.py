@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
 from psycopg.pq import DiagnosticField
 
-from nodes.sql.literals import SplitText
+from nodes.sql.literals import MAX_ELEMENTS, SplitText
 from nodes.sql.values.types import NATIVE
 from tests.nodes.sql.differential import DatabasePair, gathered
 from tests.nodes.sql.expressions import Generator
@@ -125,6 +126,34 @@ CASES = [
     ("SELECT id, -id FROM t WHERE id < 4 ORDER BY @", "1", "2|3"),
     ("SELECT @, n::numeric(4, @) FROM t WHERE id = 3", "1", "0|2"),
     ("SELECT a + @ FROM t WHERE id < 9 GROUP BY a + 1 ORDER BY 1", "1", "2"),
+    ("SELECT a + @, count(*) FROM t WHERE id < 9 GROUP BY a + @ HAVING a + @ > 0 ORDER BY a + @", "1|2|7", "-1"),
+    ("SELECT DISTINCT ON (a % @) a % @, id FROM t WHERE id < 9 ORDER BY a % @, 2", "2|3|1", "0"),
+    ("SELECT a * @ AS x, a * 2 AS y FROM t WHERE id < 9 GROUP BY a * @, a * 2 ORDER BY 1, 2", "3|4", "2|5|2"),
+    (
+        """SELECT t.id, count(j.id), EXISTS (SELECT 1 AS a FROM jobs WHERE t_id = t.id
+            AND (rank > 5 OR t.at > @::timestamptz) LIMIT 1)
+        FROM t LEFT JOIN jobs j ON j.t_id = t.id WHERE t.id < 9 GROUP BY t.id ORDER BY 3, 1""",
+        "'2027-01-01T10:00:00.000001+00:00'|'1999-01-01 10:00:00+00:00'",
+        "'2027-02-30'",
+    ),
+    ("SELECT sum(CASE WHEN a > 0 THEN @ ELSE @ END) FILTER (WHERE id > @) FROM t WHERE id < 9", "1|2|99", ""),
+    ("SELECT CASE a WHEN @ THEN 'x' ELSE s END FROM t WHERE id < 9 ORDER BY id", "1|2|0", "'x'"),
+    ("SELECT coalesce(day, @::date), greatest(day, @) FROM t WHERE id = 1", "'2024-01-02'|'1999-12-31'", "'x'"),
+    ("SELECT id, @::timestamptz AS sent, 1 AS a FROM t WHERE id = 1", "'2024-01-02'|'1999-12-31 01:02+03'", "'x'"),
+    ("SELECT id FROM t WHERE id IN (SELECT id FROM t ORDER BY id LIMIT @ OFFSET @) ORDER BY 1", "1|2|0", "-1"),
+    ("SELECT id FROM t JOIN (VALUES (@), (@ + 1)) AS v (id) USING (id) ORDER BY 1", "1|2", "2147483647"),
+    ("SELECT id FROM t WHERE id = ANY(@::bigint[]) ORDER BY 1", "'{1,2}'|'{3}'|'{}'|'{4,NULL}'", "'{{1},{2}}'|'{x}'"),
+    ("SELECT id FROM t WHERE NOT id = ANY(@::int[]) AND id < 9 ORDER BY 1", "'{1,2}'|'{}'|'{4,NULL}'", ""),
+    ("SELECT id FROM t WHERE (a, id) > (@, @) AND id < 9 ORDER BY 1", "1|2", ""),
+    ("SELECT id FROM t WHERE to_tsvector('simple', s) @@ to_tsquery('simple', @)", "'s1'|'s2:*'", ""),
+    ("SELECT id FROM t WHERE j -> 'b' = @::jsonb OR j ? 'c'", """'1'|'"x"'""", "'{'"),
+    ("SELECT id FROM t WHERE id = 99 AND md5(s) = md5((1 / @)::text)", "1", "0"),
+    ("SELECT (SELECT max(rank) FROM jobs WHERE t_id = t.id) > @ FROM t WHERE id = 3", "1|5", ""),
+    (
+        "UPDATE t SET s = (CASE WHEN id = @ THEN 'a@' WHEN id = 1@ THEN 'b' END)::varchar(5) WHERE id IN (@, 1@)",
+        "90|91",
+        "",
+    ),
     ("SELECT DISTINCT a + @ FROM t WHERE id < 9 ORDER BY a + 1", "1", "2"),
     ("SELECT id FROM t WHERE id = 99 AND a = 1 / @", "1", "0"),
     ("SELECT $$ = @ $$, /* ' */ id FROM t WHERE id = @ /* ' */", "1", "2"),
@@ -168,7 +197,7 @@ def misses(pair: DatabasePair) -> float:
 
 
 def compare(pair: DatabasePair, text: str, values: Sequence[str]) -> None:
-    for sql in [text.replace("@", value) for value in values if value]:
+    for sql in [re.sub("(?<!@)@(?!@)", value.replace("\\", "\\\\"), text) for value in values if value]:
         assert ours(pair, sql) == theirs(pair, sql), sql
 
 
@@ -213,14 +242,47 @@ def test_a_key_or_an_index_is_used_whichever_text_came_first(pair: DatabasePair,
         ("SELECT id FROM t WHERE id IN (@) ORDER BY 1", "1, 2|3, 3, 99, 4|5, 6, 7", "1, NULL|1, 2.0|1, '2'|1, -2|1, a"),
         ("SELECT id FROM jobs WHERE name IN (@)", """'job 1', ''|'NULL', 'a''"\\', '{,}', 'job 2'""", "1, 2"),
         ("DELETE FROM jobs WHERE t_id IN (@) AND rank < 0", "1, 2|3, 4, 5", "1, 9223372036854775808"),
+        ("SELECT id FROM t WHERE (id) IN ((@)) ORDER BY 1", "1), (2|3), (4), (5", "1), (2.0|1, 2), (3, 4"),
+        long(
+            "SELECT id FROM t WHERE u IN (@)",
+            f"'{UUID}0'::uuid, '{UUID}1'::uuid|" + ", ".join([f"'{UUID}2'::uuid"] * 3),
+            "'x'::uuid, 'y'::uuid",
+        ),
+        long("SELECT id FROM jobs WHERE state IN ('new', 'old') AND id IN (@) ORDER BY 1", "1, 2|3, 4, 5", ""),
+        long("SELECT id IN (@), count(*) FROM t WHERE id < 9 GROUP BY id IN (@) ORDER BY 1", "1, 2|3, 4, 5", ""),
+        long("SELECT id FROM t WHERE (n) IN ((@)) ORDER BY 1", "1), (2|3), (4", "1), (2), (3"),
         long('SELECT id FROM t WHERE "é1" IN (@)', "1, 2|1, 2, 32768", "'1', '32768'"),
-        long("SELECT id FROM t WHERE id NOT IN (@) ORDER BY 1", "1, 2|3, 4", "1, 2, 3|1, NULL"),
+        long("SELECT id FROM t WHERE id NOT IN (@) ORDER BY 1", "1, 2|3, 4|1, 2, 3", "1, NULL"),
         long("SELECT id FROM t WHERE n IN (@) ORDER BY 1", "1, 2|3, 4", "1, 2, 3|1.50, 2.5"),
     ],
-    ids=range(6),
+    ids=range(11),
 )
 def test_lists_of_any_length_share_a_plan(pair: DatabasePair, text: str, sharing: str, others: str) -> None:
     assert_one_analysis(pair, text, sharing, others)
+
+
+@pytest.mark.parametrize("counts", [(2, 300, MAX_ELEMENTS), (MAX_ELEMENTS + 1, 3_000, 20_000)], ids=str)
+def test_long_lists_share_a_plan(pair: DatabasePair, counts: tuple[int, ...]) -> None:
+    lists = [", ".join(map(str, range(3 + at, 3 + at + count))) for at, count in enumerate(counts)]
+    before = misses(pair)
+    compare(pair, "SELECT id AS listed FROM t WHERE id IN (@) AND a < 9 ORDER BY 1", lists)
+    assert misses(pair) == before + 1
+    compare(pair, "SELECT id FROM t WHERE id IN (@) AND missing", lists[-1:])
+    compare(pair, "SELECT id FROM t WHERE id IN (@) ORDER BY 1", [f"{lists[0]}, 9223372036854775808"])
+
+
+def test_equal_values_make_one_call_of_a_volatile_function(pair: DatabasePair) -> None:
+    submit(pair, "SELECT random() + 1 FROM t ORDER BY random() + 2")
+    (result,) = submit(pair, "SELECT random() + 1 FROM t ORDER BY random() + 1").results
+    values = [float(value) for (value,) in result.rows]
+    assert values == sorted(values)
+
+
+def test_the_keys_of_advisory_locks_share_a_plan(pair: DatabasePair) -> None:
+    before = misses(pair)
+    for key in range(3):
+        submit(pair, f"SELECT pg_advisory_xact_lock({key})", is_described=True)
+    assert misses(pair) == before + 1
 
 
 def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: DatabasePair) -> None:
@@ -276,11 +338,12 @@ def with_other_literals(sql: str, rng: random.Random, known: dict[str, list[str]
     return split.replaced({at: rng.choice(known[split.kinds[at]]) for at in rng.sample(positions, len(positions[:1]))})
 
 
-def rolled_back(pair: DatabasePair, sql: str) -> tuple[Any, ...]:
+def rolled_back(pair: DatabasePair, sql: str, has_own_plan: bool = False) -> tuple[Any, ...]:
+    """A statement whose parameters are a dict gets no template."""
     transaction = pair.ours.client.transaction()
     transaction.begin()
     try:
-        (result,) = transaction.submit([Statement(sql, as_text=True)])
+        (result,) = transaction.submit([Statement(sql, {} if has_own_plan else [], as_text=True)])
     except StoreError as error:
         return error.info.sqlstate, error.info.message, error.info.detail.get("position")
     finally:
@@ -299,11 +362,11 @@ def test_a_template_answers_as_the_statements_own_plan_does(with_table: Database
     for number in range(ROUNDS):
         sql = generator.select() if rng.random() < 0.5 else generator.write()
         sql = gathered(sql) if number % 4 == 0 else sql
-        rolled_back(with_table, sql)
+        assert rolled_back(with_table, sql) == rolled_back(with_table, f"{sql} ", True), sql
         for other in sorted({with_other_literals(sql, rng, known) for _ in range(3)} - {sql}):
             before = misses(with_table)
             answer = rolled_back(with_table, other)
             if misses(with_table) == before:
                 hits += 1
-                assert answer == rolled_back(with_table, f"{other} -- new{hits}"), f"{other} after {sql}"
+                assert answer == rolled_back(with_table, f"{other} ", True), f"{other} after {sql}"
     assert hits > ROUNDS // 10
