@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from unittest.mock import patch
 
@@ -114,6 +115,25 @@ def test_a_sample_sees_skew_ranges_and_partial_indexes(cluster):
     assert statistics.null_selectivity('"done"') == pytest.approx(0.25, rel=0.2)
     assert statistics.equal_selectivity(('"done"',), [(2,)]) == pytest.approx(0.25, rel=0.2)
     assert b"xxxxx" not in msgspec.msgpack.encode(statistics)  # wide values stay on the shards
+
+
+def test_statements_get_statistics_by_themselves_and_explain_keeps_them_private(cluster):
+    admin = Client(cluster, 3)
+    admin.rounds("CREATE VIEW listed AS SELECT id, tenant, price FROM tasks")
+    admin.rounds("GRANT SELECT ON listed TO app")
+    cluster.run(200 * MS)
+
+    def choices(client):
+        """Returns the first read and its estimate, for the huge tenant and for a small one."""
+        sql = "EXPLAIN SELECT id FROM listed WHERE tenant = {} AND price BETWEEN 1 AND 20"
+        texts = [str(client.rows(sql.format(tenant), timeout_ms=5_000)) for tenant in (0, 7)]
+        return [(re.findall(r"by index (\w+)", text)[0], re.findall(r"estimated=\d+", text)) for text in texts]
+
+    admin.rounds("SELECT id FROM listed WHERE tenant = 7 AND price BETWEEN 1 AND 20")
+    cluster.run(SECOND)
+    assert [index for index, _ in choices(admin)] == ["by_price", "by_tenant"]
+    for_huge_tenant, for_small_tenant = choices(Client(cluster, 3, USER))
+    assert for_huge_tenant == for_small_tenant
 
 
 def test_every_kind_of_key_can_be_sampled(cluster):

@@ -7,6 +7,7 @@ transaction's own writes at each isolation level, and while shards split.
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -22,10 +23,12 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest
 
 ONLY_ANALYZE_SAMPLES = "nodes.gateway.execution.table_statistics:MAX_QUEUED=0"
-# With these, an index often finds too many rows, and a list of keys takes several fragments.
+# With these, an index often finds too many rows, keys take several fragments, and a page needs several tries.
 SMALL_LIMITS = (
-    "nodes.sql.gather.reads:MAX_ENTRIES=40",
-    "nodes.sql.gather.reads:MAX_LOOKUP_KEYS=200",
+    "nodes.sql.gather.costs:MAX_ENTRIES=40",
+    "nodes.sql.gather.ordered_ranges:DEVIATIONS=0",
+    "nodes.sql.gather.ordered_ranges:LIMIT_GROWTH=3",
+    "nodes.sql.gather.row_filters:MAX_LOOKUP_KEYS=200",
     "nodes.sql.gather.reads:MAX_VALUES=50",
 )
 LEVELS = ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -72,6 +75,13 @@ class Comparison:
             self._statement(SkewedGenerator(self._rng.getrandbits(32), self._rng).write())
             self._queries(2)
         pytest.fail(f"{shard} has not split")
+
+    def estimated_rows(self, sql: str) -> int:
+        """Returns the first estimate that EXPLAIN shows."""
+        explained = str(self._ours.query(f"EXPLAIN {sql}").rows)
+        estimate = re.search(r"estimated=(\d+)", explained)
+        assert estimate, explained
+        return int(estimate[1])
 
     def _queries(self, shapes: int) -> None:
         for shape in [self._rng.getrandbits(32) for _ in range(shapes)]:
@@ -123,6 +133,7 @@ def test_no_statistics_change_an_answer(constants, shapes, seed):
         both.compare("right", shapes)
         both.compare_during_split("s1")
         both.run(*skewed.INVERSION)
+        assert both.estimated_rows("SELECT md5(name) FROM issues WHERE state = 'stuck'") < skewed.ISSUES / 10
         both.compare("wrong", shapes)
         both.compare_during_split("s2")
     assert not both.differences, "\n".join(both.differences)
