@@ -35,6 +35,7 @@ TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
 _BOOLEAN = "16"  # the id of this type
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _OPERATORS = ("OPEXPR", "DISTINCTEXPR", "NULLIFEXPR")
+_FOLDED = ("OPEXPR", "ARRAYEXPR", "COERCETODOMAIN", "COALESCEEXPR", "MINMAXEXPR")  # beside casts and calls
 _WRITES = (CmdType.CMD_INSERT, CmdType.CMD_UPDATE)
 _INPUTS = ("VAR", "AGGREF", "WINDOWFUNC", "SUBLINK", "CASETESTEXPR")  # their values depend on rows
 # The first two have no constants. The others are the target of ON CONFLICT, which must match an index.
@@ -262,7 +263,7 @@ class CandidateFinder:
         Elsewhere it would change the order in which the engine tests conditions.
         """
         try:
-            return is_assigned or not translated(self._database, candidate, 1).may_fail
+            return not translated(self._database, candidate, 1).may_fail or is_assigned
         except Untranslatable:
             return False
 
@@ -294,7 +295,7 @@ class CandidateFinder:
         node = parent.node
         if node[""] == "ARRAYEXPR" and parent.parent and parent.parent.node[""] == "SCALARARRAYOPEXPR":
             return False
-        is_computed = node[""] in ("OPEXPR", "ARRAYEXPR", "COERCETODOMAIN") or self._converted(node) is path.node
+        is_computed = node[""] in _FOLDED or self._converted(node) is path.node
         is_computed = is_computed or (node[""] == "FUNCEXPR" and self._takes_value(node, path.node))
         return is_computed and node.get("opresulttype") != _BOOLEAN and not self._inputs(node)
 
@@ -308,7 +309,12 @@ class CandidateFinder:
     def _is_unnested(self, path: _Path) -> bool:
         """Returns whether an INSERT unnests this array. Django's `bulk_create` and `add` send each column as one."""
         call = path.parent
-        if call is None or call.field != "funcexpr" or self._names.function(call.node["funcid"]) != "unnest":
+        if (
+            call is None
+            or call.field != "funcexpr"
+            or call.node[""] != "FUNCEXPR"
+            or self._names.function(call.node["funcid"]) != "unnest"
+        ):
             return False
         return bool(_queries(path)[-1]["commandType"] == CmdType.CMD_INSERT)
 

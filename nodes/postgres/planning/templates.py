@@ -24,13 +24,12 @@ from msgspec.structs import astuple
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.planning.analysis import TypedStatement, analyse, describe, plan_typed
 from nodes.postgres.planning.candidates import TYPES, Candidate, CandidateFinder, Risk, translated
-from nodes.sql import text
 from nodes.sql.literals import SplitText
 from nodes.sql.plan import Plan, PlanKind, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import shard_sql
 from nodes.sql.tree import Node, ParamKind
-from txstore.errors import BadRequest, NotSupported, TooLarge
+from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 
 _POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # fields with these endings hold positions in the text
 _WRITES = (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
@@ -78,6 +77,14 @@ class _TemplateMaker:
 
     def best_plan(self) -> Plan:
         """Returns the template with the most parameters that is as good as the own plan, or else that plan."""
+        try:
+            return self._best_template() or self._own
+        except StoreError:
+            raise
+        except Exception:  # mostly RecursionError; not even a bug here should fail a statement that has its own plan
+            return self._own
+
+    def _best_template(self) -> Plan | None:
         candidates = self._candidates()
         highest = max([candidate.risk for candidate in candidates], default=Risk.NONE)
         if highest == Risk.FOLDING and _may_avoid_postgres(self._own):
@@ -86,7 +93,7 @@ class _TemplateMaker:
             plan = self._template([candidate for candidate in candidates if candidate.risk <= risk])
             if plan is not None and self._is_good(plan, risk):
                 return plan
-        return self._own
+        return None
 
     def _candidates(self) -> list[Candidate]:
         """Returns no candidates for a statement whose strings may name objects, such as a query of the catalogs."""
@@ -97,12 +104,10 @@ class _TemplateMaker:
             return []
         if self._database.reads_catalogs(typed.identifiers, typed.referenced):
             return []
-        with suppress(RecursionError):
-            finder = CandidateFinder(self._database, self._split, typed.query)
-            self._ties = finder.ties
-            # A long list may only be an array, because the analysed text lacks most of its values.
-            return [each for each in finder.candidates if each.element < 0 or not self._whole.is_long(each.literal)]
-        return []
+        finder = CandidateFinder(self._database, self._split, typed.query)
+        self._ties = finder.ties
+        # A long list may only be an array, because the analysed text lacks most of its values.
+        return [each for each in finder.candidates if each.element < 0 or not self._whole.is_long(each.literal)]
 
     def _is_good(self, plan: Plan, risk: Risk) -> bool:
         """Returns whether a template may stand for the own plan (rule 3). `risk` is the highest of its candidates."""
@@ -137,12 +142,9 @@ class _TemplateMaker:
             if not _is_same_tree(typed.query, query, _comparing_parameters(database, expected)):
                 return None
             plan.text = typed.plan.text
-            identifiers = text.identifiers_in(sql)
-            stmt = typed.stmt._replace(sql=sql)
-            referenced = database.referenced(identifiers)
-            changed = typed._replace(stmt=stmt, identifiers=identifiers, referenced=referenced, plan=plan, query=query)
+            changed = typed._replace(stmt=typed.stmt._replace(sql=sql), plan=plan, query=query)
             plan = plan_typed(database, changed, typed)
-        except BadRequest, NotSupported, TooLarge, RecursionError:
+        except BadRequest, NotSupported, TooLarge:
             return None
         finally:
             database.names.literals = []
