@@ -244,8 +244,9 @@ def entry_filters(path: AccessPath, row_filter: RowFilter, is_limited: bool) -> 
     key = f"k{path.depth}"
     bounds = entry_bounds(path, row_filter)
     conjuncts = [f"{key} {operator} ?{number}" for number, (operator, _) in enumerate(bounds, 1)]
-    # Without this condition, a range with `>` would have the NULLs too.
-    conjuncts += [f"{key} < {_NULL_KEY}"] if path.skips_nulls else []
+    # NULL sorts last, so a range needs an end. It must not get a second one, at which SQLite might stop instead.
+    if path.skips_nulls and not any(operator.startswith("<") for operator, _ in bounds):
+        conjuncts.append(f"{key} < {_NULL_KEY}")
     order = list(path.order) if is_limited else []
     entry_filter = RowFilter([], conjuncts, [value for _, value in bounds], order=order)
     if not order or order[0].column != path.depth or order[0].nulls_first == order[0].is_descending:

@@ -37,6 +37,8 @@ JOINED = 'lines AS l JOIN orders AS o ON o.id = l."order" JOIN shows AS s ON s.i
 STATEMENTS = [
     ('SELECT * FROM lines WHERE tenant = 1 AND "order" = $1 ORDER BY id', [7], 4),
     ("SELECT * FROM orders WHERE show = 3 AND day BETWEEN $1 AND $2 ORDER BY id", [10, 12], 20),
+    ("SELECT * FROM orders WHERE due < $1 ORDER BY id", [10], 20),
+    ("SELECT * FROM orders WHERE due < $1 ORDER BY due DESC LIMIT 2", [100], 14),
     ("SELECT * FROM orders ORDER BY day, id DESC LIMIT 20", [], 130),
     ("SELECT * FROM orders ORDER BY day DESC, note, id LIMIT 20", [], 140),
     ("SELECT * FROM orders ORDER BY day DESC, id DESC LIMIT 20 OFFSET $1", [2_000], 1_200),
