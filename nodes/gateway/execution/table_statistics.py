@@ -124,8 +124,8 @@ class StatisticsCache:
         """Notes how many rows a search has found. If its estimate was far off, the table is checked early, and a few
         changed rows are then enough for a new sample.
         """
-        found = float(found_rows)
-        if max(estimated_rows, found) <= MISESTIMATE_FACTOR * min(estimated_rows, found) + MISESTIMATE_ROWS:
+        actual_rows = float(found_rows)
+        if max(estimated_rows, actual_rows) <= MISESTIMATE_FACTOR * min(estimated_rows, actual_rows) + MISESTIMATE_ROWS:
             return
         record = self._records.get(table.id)
         now = self._host.now

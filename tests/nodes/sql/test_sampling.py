@@ -1,4 +1,4 @@
-"""A sample costs a few of SQLite's steps for each row of its table, and estimates the number of distinct values."""
+"""Any table can be sampled, in a few of SQLite's steps for each row. A sample tells the number of distinct values."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from nodes.sql.fragments import ShardRows
 from nodes.sql.schema import BIGINT, DOUBLE, TEXT, ColumnDef, TableDef
 from nodes.storage.sqlite.connection import NO_TABLES, open_file
 from nodes.storage.sqlite.layout import Layout
+from tests.nodes.sql.fuzz.rounds import Round
 
 ROWS = 50_000
 DISTINCT = (2, 100, 5_003, ROWS)
@@ -36,3 +37,20 @@ def test_a_sample_steps_over_the_rows_of_one_tenant_only_once(tenant_type):
     answer = msgspec.Raw(msgspec.msgpack.encode([ShardRows(rows, len(rows))]))
     statistics = sampling.ComputeStatistics(plan, ROWS, [answer]).run()
     assert [1 / statistics.average_selectivity((f'"{name}"',)) for name in names] == pytest.approx(DISTINCT, rel=0.3)
+
+
+class SetUpRound(Round):
+    def fill(self) -> None:
+        """Creates random tables with indexes and rows."""
+        self._set_up()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+def test_any_table_can_be_analyzed(nodes, seed):
+    databases = nodes("event loop")
+    with databases.ours.sql_server().connect() as session:
+        for number in range(12):
+            databases.clear()
+            SetUpRound(databases, seed + number).fill()
+            assert session.execute("ANALYZE").statusmessage == "ANALYZE"
