@@ -76,6 +76,14 @@ class ShardSql(msgspec.Struct, array_like=True):
 MATCHES = "matches"  # the last of the `names` of a partial group, which counts its rows
 
 
+class Aggregation(StrEnum):
+    """Says which columns the aggregates of a pushdown need from the rows that an index finds (gather/aggregates.py)."""
+
+    NONE = "none"  # the gateway gathers these rows
+    OF_KEYS = "of keys"  # none but the primary key
+    OF_ROWS = "of rows"
+
+
 class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     """Plans a SELECT, UPDATE or DELETE.
 
@@ -93,6 +101,7 @@ class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
     names: tuple[str, ...] = ()
     limit_positions: tuple[int, int] | None = None
     locking: RowLocks | None = None
+    aggregation: Aggregation = Aggregation.NONE
 
     @property
     def skips_locked(self) -> bool:
@@ -131,6 +140,7 @@ class EqualityFilter(msgspec.Struct, array_like=True):
     join, `source` is (number of another scan, position of a column), and the values are those of that column in the
     rows of that scan. `column` is the position of the compared column, or -1 if `compared` is no plain column. With a
     `folding`, the values must first be mapped to their keys, such as lower case for CITEXT (values/collations.py).
+    If it `is_cast`, they must first be converted to its `type` (values/key_casts.py).
     """
 
     compared: str
@@ -141,6 +151,7 @@ class EqualityFilter(msgspec.Struct, array_like=True):
     array: int = -1
     source: tuple[int, int] | None = None
     folding: str = ""
+    is_cast: bool = False
 
 
 class RangeFilter(msgspec.Struct, array_like=True):
@@ -160,6 +171,18 @@ class SortKey(msgspec.Struct, array_like=True):
     column: int
     is_descending: bool
     nulls_first: bool
+
+
+class FirstMatches(msgspec.Struct, array_like=True):
+    """Says that a scan needs only its first rows for each value of `column`, or of all if that is -1.
+
+    The other fields are as in `TopN`. See gather/first_matches.py.
+    """
+
+    column: int
+    order: list[SortKey]
+    is_full_order: bool
+    limit: ShardSql
 
 
 class Scan(msgspec.Struct, array_like=True):
@@ -186,6 +209,28 @@ class Scan(msgspec.Struct, array_like=True):
     patterns: list[RangeFilter] = []  # the conditions `compared LIKE computed`, whose fixed start bounds an index
     restated: list[str] = []  # the `conjuncts` that say no more than one of `equal` or `ranges`
     is_complete: bool = False  # the `conjuncts` are PostgreSQL's whole filter
+    first_matches: FirstMatches | None = None
+
+
+class KeySearch(msgspec.Struct, array_like=True):
+    """Finds primary keys of a table, as the values of `columns` in the rows of the last of its `scans`.
+
+    Each scan but the first is joined with the one before it. Their numbers are their positions in this list.
+    """
+
+    scans: list[Scan]
+    columns: list[int]
+
+
+class UnionFilter(msgspec.Struct, array_like=True):
+    """Says that `scan` needs only the keys that one search from each of the `branches` finds (gather/unions.py).
+
+    The `rivals` are the ways to find its rows without that. The first one reads the scan by itself.
+    """
+
+    scan: int
+    branches: list[list[KeySearch]]
+    rivals: list[KeySearch]
 
 
 class TopN(msgspec.Struct, array_like=True):
@@ -358,6 +403,8 @@ class GatherPlan(msgspec.Struct, array_like=True):
     time_input: TimeInput = TimeInput.NONE
     volatile_reads: list[int] = []  # the ids of the tables that its volatile routines may have read; known after a run
     filters_by_calls: bool = False  # see nodes/postgres/planning/filtering.py
+    unions: list[UnionFilter] = []
+    aggregation: Aggregation = Aggregation.NONE
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as
@@ -537,6 +584,7 @@ class MergePlan(msgspec.Struct, array_like=True):
     names: tuple[str, ...] = ()
     params: list[Any] = []
     order: list[tuple[int, int]] | None = None
+    is_partial: bool = False  # `sql` must run even if only one shard answers
 
 
 class GatherStatement(msgspec.Struct, array_like=True):

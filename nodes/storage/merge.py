@@ -65,7 +65,7 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     remaining query fails or its result is too large.
     """
     plan = bound.merge
-    if len(rows) == 1:
+    if len(rows) == 1 and not plan.is_partial:
         (response,) = rows.values()
         merged = response.rows
         count = response.row_count

@@ -41,7 +41,9 @@ from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
 from nodes.sql.fragments import ShardRows
+from nodes.sql.gather.aggregates import AggregateEntries, AggregateRows
 from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.match_plans import PlanMatches
 from nodes.sql.gather.pages import NextRows
 from nodes.sql.gather.steps import (
     ComputeValues,
@@ -54,6 +56,7 @@ from nodes.sql.gather.steps import (
     SameRows,
     TakeTopN,
 )
+from nodes.sql.gather.union_choice import ChooseUnions, UniteKeys
 from nodes.sql.moving import MatchRows, RowSearch
 from nodes.sql.plan import BoundStatement
 from nodes.sql.sampling import ComputeStatistics
@@ -129,7 +132,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
     path: str
     work: (
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
-        | EstimateScans
+        | EstimateScans | ChooseUnions | UniteKeys | PlanMatches | AggregateEntries | AggregateRows
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | PlanDdl
         | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows

@@ -41,6 +41,7 @@ from nodes.gateway.execution.effects import (
     notifying_statements,
 )
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor
+from nodes.gateway.execution.index_aggregates import aggregate_behind_index
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.moving import MoveExecutor
 from nodes.gateway.execution.read_log import ReadLog
@@ -53,9 +54,9 @@ from nodes.gateway.failures.restarts import Reason, Restart, as_writes, in_pages
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.databases import next_markers, require_database
 from nodes.sql.interruptions import SelectWrites, stopped_statement
-from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
+from nodes.sql.plan import CLOCKS, Aggregation, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
 from nodes.workers.tasks import results_too_large
-from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
+from txstore.errors import Conflict, LockLost, NotSupported, SnapshotTooOld, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import Isolation, Result, Results, Statement
 from txstore.protocol.workload import EvaluatedBy
@@ -186,6 +187,10 @@ class Executor:
             fired = await self._fire_triggers(access, is_commit=False)
             await reads.check(due)
             return [fired]
+        if gathered is not None and bound.fragments and gathered.plan.aggregation is not Aggregation.NONE:
+            with suppress(SnapshotTooOld):  # an index may be younger than the snapshot
+                if (results := await aggregate_behind_index(self._gateway, reads, number, bound)) is not None:
+                    return results
         if gathered is not None:
             # If its index is of no use, the statement's fragments run below, as those of a direct one.
             with suppress(IndexUnusable):

@@ -41,6 +41,7 @@ from nodes.gateway.authorization.cursors import seal, unseal
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import earlier_effects, record_effects
 from nodes.gateway.execution.inline_plans import run_inline_plan
+from nodes.gateway.execution.match_reads import first_matches
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import (
@@ -52,6 +53,7 @@ from nodes.gateway.execution.shard_reads import (
     TableScan,
     too_many_rows,
 )
+from nodes.gateway.execution.union_searches import with_unions
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.client.temp_files import ReadTempFile, WriteTempFile, directory_of
@@ -63,7 +65,8 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH, FirstRows, after_skipping
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.planner import searches_index
+from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, EstimateScans, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import stopped_statement
@@ -119,6 +122,7 @@ class GatherExecutor:
         self._checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
         self._page_effects: list[Effect] = []  # of the pages that are written
         self._written_pages = 0
+        self._has_union = False  # `_plan` has the keys that a union of searches has found
         self._first_rows: FirstRows | None = None  # of the scan that gives the order for a LIMIT
         self._row_marks: dict[int, list[Scan]] = {}  # the scans of a snapshot whose rows need locks, by table
         self._locked: dict[int, PackedRows] = {}  # what `_lock_marked` has locked last
@@ -185,6 +189,8 @@ class GatherExecutor:
                 outcome = await self._on_cached_tables()
             if outcome is None:
                 self._checks.clear()
+                if may_use_cache:  # the try on the cached tables may have taken another snapshot
+                    await self._add_unions()
                 outcome = await self._evaluate_externally()
             return outcome
         finally:
@@ -198,7 +204,8 @@ class GatherExecutor:
         run the statement.
         """
         access = self._reads.access
-        result = await run_inline_plan(self._gateway, self._reads, self._context, self._bound, self._gathered)
+        gathered = await self._add_unions()
+        result = await run_inline_plan(self._gateway, self._reads, self._context, self._bound, gathered)
         if result is not None:
             self._checks += result.checks
             return result
@@ -213,6 +220,22 @@ class GatherExecutor:
         if self._bound.fragments:
             raise IndexUnusable
         return None
+
+    async def _add_unions(self) -> GatherStatement:
+        """Restricts the scans by the unions of searches that are worth it, and returns the statement with that plan.
+
+        Raises IndexUnusable if only a union could have helped, and the shards can run the statement.
+        """
+        gathered = self._gathered
+        if not gathered.plan.unions:
+            return gathered
+        self._plan = await with_unions(self._reads, self._context, gathered)
+        if self._plan is not gathered.plan:
+            self._has_union = True
+            return msgspec.structs.replace(gathered, plan=self._plan)
+        if self._bound.fragments and not searches_index(self._plan):
+            raise IndexUnusable
+        return gathered
 
     async def _evaluate_externally(self) -> GatherResult:
         """Runs the statement through temporary files."""
@@ -343,6 +366,10 @@ class GatherExecutor:
         The scan `leading`, unless that is -1, needs only its first rows, or the next of the `pages`.
         """
         while planned := await self._next_round(by_scan, leading, pages):
+            for number, read in planned.items():
+                if read.scan.first_matches and (first := await first_matches(self._reads, read)) is not None:
+                    by_scan[number] = first
+            planned = {number: read for number, read in planned.items() if number not in by_scan}
             numbers = list(planned)
             plans = [await self._reads.compute(read) for read in planned.values()]
             by_scan.update(zip(numbers, await self._fetch_scans(plans), strict=True))
@@ -374,7 +401,7 @@ class GatherExecutor:
 
         Where an index is of no use, it raises IndexUnusable if the shards can run the statement.
         """
-        return await self._reads.fetch(plans, may_scan=not self._bound.fragments)
+        return await self._reads.fetch(plans, may_scan=self._has_union or not self._bound.fragments)
 
     def _locate(self, number: int, by_scan: dict[int, Fetched]) -> PlanRead:
         """Returns the task that plans the read of the scan with this `number`.
@@ -386,17 +413,7 @@ class GatherExecutor:
         # The `source` of an equality is the number of another scan, and a column of its rows.
         joined = [equal.source[0] for equal in scan.equal if equal.source is not None and equal.source[0] in by_scan]
         sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
-        context = ReadContext(
-            self._context.statement,
-            self._context.shards,
-            scan.writes,
-            scan.wait,
-            scan.wait == WaitPolicy.SKIP_LOCKED,
-            self._context.max_rows,
-            row_mode=scan.row_mode,
-        )
-        if self._reads.searches is not None and not context.defers_locks:
-            context = msgspec.structs.replace(self._context, at_snapshot=True)
+        context = context_of(self._context, scan, self._reads.searches is not None)
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
         if scan.first_by is not None:
             locate.limit = scan.first_count
@@ -672,6 +689,7 @@ class ExternalExecutor(GatherExecutor):
         super().__init__(
             parent._gateway, parent._reads, parent._context.statement, parent._bound, gathered, parent._catalog_ts
         )
+        self._plan = parent._plan
         self._checks = parent._checks
         self._spools = parent._spools
         self._ranges = parent._ranges

@@ -20,6 +20,7 @@ from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import try_inline
+from nodes.gateway.execution.union_searches import with_unions
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
@@ -90,6 +91,8 @@ async def finished_run(
 
 async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:
     """Returns the rows of a SELECT that has an inline plan, or None if that falls back."""
+    if gathered.plan.unions:
+        gathered = msgspec.structs.replace(gathered, plan=await with_unions(reads, context, gathered))
     plan = gathered.plan.inline_plan
     assert isinstance(plan, InlineSelect), "a known read has an inline plan"
     run = await _search(reads, plan, SelectRun(plan, gathered, context))

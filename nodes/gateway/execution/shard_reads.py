@@ -302,7 +302,7 @@ class ShardReads:
                     )
                 if plan.gives_up and fetched.is_truncated and plan.fallback is not None:
                     pending[number] = plan.fallback
-                elif plan.index is not None:
+                elif plan.index is not None and not plan.is_index_only:
                     results[number] = fetched
                     pending[number] = await self._lookup(plan, plan.index, fetched)
                 else:  # rows are also missing if a limit has cut the index entries

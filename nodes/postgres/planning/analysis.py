@@ -51,7 +51,7 @@ from nodes.sql import routines, text, tree
 from nodes.sql.access import write_refusal
 from nodes.sql.catalog import Catalog
 from nodes.sql.database_prefixes import without_database
-from nodes.sql.gather.planner import GatherPlanner, certain_draws, uses_index, without_ddl
+from nodes.sql.gather.planner import GatherPlanner, certain_draws, finds_all_rows_by_filter, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys, scan_of_write
 from nodes.sql.index_advice import wanted_indexes
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
@@ -698,6 +698,8 @@ def _plan_gathered(
     gathered = planner.plan
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return gathered
+    if isinstance(plan.pushdown, SearchPlan) and finds_all_rows_by_filter(gathered):
+        gathered.aggregation = plan.pushdown.aggregation
     relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
     used = [
         *filter(None, relations),

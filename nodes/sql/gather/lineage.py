@@ -18,7 +18,7 @@ from nodes.sql import tree
 from nodes.sql.pushdown import expressions
 from nodes.sql.schema import TableDef
 from nodes.sql.tree import JoinType, Node, NullTestType
-from nodes.sql.values import types
+from nodes.sql.values import key_casts, types
 
 # A plan's variables refer to its two inputs by these numbers, which are PostgreSQL's OUTER_VAR and INNER_VAR.
 OUTER = "-2"
@@ -50,10 +50,12 @@ DRIVING: dict[JoinType, tuple[str, ...]] = {
 }
 # These nodes treat each row of their inputs by itself, so a row that is left out changes no other one.
 ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT", "LOCKROWS", "SUBQUERYSCAN", *JOINS)
+GROUPINGS = ("AGG", "GROUP", "UNIQUE")
 _APPENDS = ("APPEND", "MERGEAPPEND")
 # These nodes work on groups of rows. Each has this prefix in the names of the fields that describe its keys.
 _KEY_FIELDS = {"AGG": "grp", "GROUP": "grp", "UNIQUE": "uniq", "WINDOWAGG": "part", "SETOP": "cmp"}
 _PASS_THROUGH = (*ROW_BY_ROW, *_APPENDS, *_KEY_FIELDS, "LIMIT", "CTESCAN")  # they show their inputs
+_TYPMOD_HEADER = 4  # PostgreSQL adds this to the length of a VARCHAR
 # `OidResolver.function` puts a dot in front of the name of a user's function, and any of these may have effects.
 _MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
 
@@ -86,13 +88,18 @@ class Lineage:
         plan: Node = self.statement["subplans"][int(subplan["plan_id"]) - 1]
         return plan
 
-    def origin(self, node: Node, expression: Node) -> ColumnSource | None:
-        """Follows a variable of `node` down to its scan. Returns None unless the expression is one scan's column."""
-        origins = self.origins(node, expression)
+    def origin(self, node: Node, expression: Node, may_cast: bool = False) -> ColumnSource | None:
+        """Follows a variable of `node` down to its scan. Returns None unless the expression is one scan's column.
+
+        If it `may_cast`, the expression may also be that column after one of the casts of values/key_casts.py.
+        """
+        origins = self.origins(node, expression, may_cast)
         return origins[0] if len(origins) == 1 else None
 
-    def origins(self, node: Node, expression: Node) -> list[ColumnSource | None]:
+    def origins(self, node: Node, expression: Node, may_cast: bool = False) -> list[ColumnSource | None]:
         """Works like `origin`, but has an answer for each branch of a UNION."""
+        if may_cast and (cast := self.cast_in(expression)) is not None:
+            return [origin and self.after_cast(origin, cast) for origin in self.origins(node, cast["arg"])]
         variable = strip_relabel(expression)
         # Numbers below 1 mean the whole row or a system column. A min or a max may have a scan of its own.
         if variable[""] != "VAR" or int(variable["varattno"]) < 1:
@@ -117,13 +124,31 @@ class Lineage:
                     may_restrict=origin.may_restrict and may_restrict,
                     may_be_null=is_filled or (origin.may_be_null and not is_tested),
                 )
-                for origin in self.origins(below, shown)
+                for origin in self.origins(below, shown, may_cast)
             ]
         return origins or [None]
 
-    def restrictable(self, node: Node, expression: Node) -> list[ColumnSource]:
-        """Returns those `origins` whose scans a condition on the expression may restrict."""
-        return [origin for origin in self.origins(node, expression) if origin is not None and origin.may_restrict]
+    def restrictable(self, node: Node, expression: Node, may_cast: bool = True) -> list[ColumnSource]:
+        """Returns those `origins` whose scans an equality of the expression may restrict."""
+        return [origin for origin in self.origins(node, expression, may_cast) if origin and origin.may_restrict]
+
+    def cast_in(self, expression: Node) -> Node | None:
+        """Returns the node of the cast, if the expression converts a value by its text, and cuts no key short."""
+        node = strip_relabel(expression)
+        if node[""] == "FUNCEXPR" and self.names.function(node["funcid"]) == "varchar" and len(node["args"]) == 3:
+            length = int.from_bytes(node["args"][1].get("datum", b"")[:4], "little") - _TYPMOD_HEADER
+            node = strip_relabel(node["args"][0]) if length >= key_casts.LONGEST_TEXT else node
+        return node if node[""] == "COERCEVIAIO" else None
+
+    def after_cast(self, origin: ColumnSource, cast: Node) -> ColumnSource | None:
+        """Returns the origin of a cast of a column, or None unless values/key_casts.py knows that cast.
+
+        A number has only one text, but many texts give the same number. So the cast of a text restricts nothing.
+        """
+        result = types.NATIVE.get(int(cast["resulttype"]), "")
+        if not key_casts.is_convertible(self.tables[origin.scan].columns[origin.column].type, result):
+            return None
+        return replace(origin, may_restrict=origin.may_restrict and result in types.TEXTS)
 
     def _inputs_of(self, node: Node, variable: Node) -> list[Node]:
         """Returns the nodes from which a variable of `node` takes its values."""
@@ -136,12 +161,24 @@ class Lineage:
 
     def _is_key_of_groups(self, node: Node, variable: Node) -> bool:
         """Returns whether the node works on groups, in each of which all rows have the same value of the variable."""
-        if (prefix := _KEY_FIELDS.get(node[""])) is None:
-            return False
-        if any(map(self.folding, node[f"{prefix}Operators"] or (), node[f"{prefix}Collations"] or (), strict=True)):
+        if (prefix := _KEY_FIELDS.get(node[""])) is None or self._has_folded_keys(node):
             return False
         # A grouped query shows no columns but those on which its groups agree.
         return prefix == "grp" or variable["varattno"] in (node[f"{prefix}ColIdx"] or ())
+
+    def groups_by_key(self, node: Node, scan: int) -> bool:
+        """Returns whether the node is a GROUP BY or a DISTINCT, none of whose groups has two rows of the scan."""
+        if node[""] not in GROUPINGS or node.get("groupingSets"):
+            return False
+        below = node["lefttree"]
+        positions = node[f"{_KEY_FIELDS[node['']]}ColIdx"] or ()
+        origins = [self.origin(below, below["targetlist"][int(position) - 1]["expr"]) for position in positions]
+        columns = {origin.column for origin in origins if origin is not None and origin.scan == scan}
+        return columns.issuperset(self.tables[scan].primary_key) and not self._has_folded_keys(node)
+
+    def _has_folded_keys(self, node: Node) -> bool:
+        prefix = _KEY_FIELDS[node[""]]
+        return any(map(self.folding, node[f"{prefix}Operators"] or (), node[f"{prefix}Collations"] or (), strict=True))
 
     def folding(self, operator: str, collation: str) -> str:
         """Returns the folding by which the operator compares under the collation, or "". Both arguments are ids."""
@@ -180,6 +217,18 @@ def inputs(node: Node) -> list[Node]:
     """Returns the nodes directly below a node of the plan, without the subqueries in its expressions."""
     single = [below for name in ("lefttree", "righttree", "subplan") if (below := node.get(name))]
     return single + (node.get("appendplans") or node.get("mergeplans") or [])
+
+
+def join_conditions(join: Node) -> list[Node]:
+    """Returns the conjuncts that decide whether two rows match."""
+    clauses = [*(join.get("hashclauses") or ()), *(join.get("mergeclauses") or ()), *(join["joinqual"] or ())]
+    return expressions.conjuncts(clauses)
+
+
+def side_of(operand: Node) -> str:
+    """Returns OUTER or INNER if an operand of a join's condition has columns of only that side, or else ""."""
+    sides = {node["varno"] for node in tree.walk(operand) if node[""] == "VAR"}
+    return str(sides.pop()) if len(sides) == 1 else ""
 
 
 def strip_relabel(expression: Node) -> Node:

@@ -18,9 +18,12 @@ from nodes.graphs import closure
 from nodes.sql import tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import access_paths, indexes
+from nodes.sql.gather.first_matches import add_first_matches
 from nodes.sql.gather.row_filters import shape_of
 from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.gather.self_joins import cover_self_joins
 from nodes.sql.gather.transitivity import add_implied_equalities
+from nodes.sql.gather.unions import add_unions
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TopN
 from nodes.sql.privileges import ROLES_ENTRY, Roles
@@ -76,6 +79,9 @@ class GatherPlanner:
             self._count_draws(writes[0]["lefttree"])
         row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != LockClauseStrength.LCS_NONE]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
+        if not plan.skip_locked_scans:
+            add_unions(plan, collector)
+            cover_self_joins(plan, collector)
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
             for number, scan in enumerate(plan.scans):
@@ -84,7 +90,11 @@ class GatherPlanner:
             plan.top_n = collector.top_n_skip_locked(nodes)
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
-            plan.top_n = top_n = collector.top_n(statement["planTree"])
+            top_n = collector.top_n(statement["planTree"])
+            if top_n is not None and not top_n.order:
+                drivers = collector.drivers(statement["planTree"]["lefttree"])
+                top_n.scan = _first_with_many_rows(plan, collector.covered, drivers)
+            plan.top_n = top_n
             if top_n is not None:
                 top_n.is_filtered_by_join = _is_filtered_by_join(plan, top_n)
                 # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
@@ -97,6 +107,7 @@ class GatherPlanner:
             if plan.scans and not plan.scans[0].conjuncts:
                 collector.add_whole_filter(writes[0]["lefttree"])
         if not plan.skip_locked_scans:
+            add_first_matches(plan, collector)
             add_implied_equalities(plan)
         plan.rounds = rounds_of(plan, collector.covered)
         self._add_projections(statement["permInfos"] or [])
@@ -449,6 +460,22 @@ def _fixed_exprs(scan: Scan) -> set[str]:
     return {equal.compared for equal in scan.equal if equal.source is None}
 
 
+def _first_with_many_rows(plan: GatherPlan, covered: set[int], drivers: list[int]) -> int:
+    """Returns the one of the `drivers` that a LIMIT without an order restricts.
+
+    That is the first one to be read that may find many rows, so that the later scans get few keys.
+    """
+    with_few_rows: set[int] = set()
+    for number in [number for numbers in rounds_of(plan, covered) for number in numbers]:
+        scan = plan.scans[number]
+        known = {equal.column for equal in scan.equal if equal.source is None or equal.source[0] in with_few_rows}
+        if any(key <= known for key in unique_keys(plan.tables[scan.table])):
+            with_few_rows.add(number)
+        elif number in drivers:
+            return number
+    return drivers[0]
+
+
 def _is_filtered_by_join(plan: GatherPlan, top_n: TopN) -> bool:
     """Returns whether a join with a filtered table may discard rows that the scan of a LIMIT has found."""
     scan = plan.scans[top_n.scan]
@@ -457,8 +484,20 @@ def _is_filtered_by_join(plan: GatherPlan, top_n: TopN) -> bool:
     return is_joined and any(other.conjuncts or not other.is_complete for other in plan.scans if other is not scan)
 
 
+def finds_all_rows_by_filter(plan: GatherPlan) -> bool:
+    """Returns whether the plan has one scan, which needs all rows of its filter, and has no other way to find them."""
+    if len(plan.scans) != 1 or plan.top_n is not None or plan.unions:
+        return False
+    return plan.scans[0].first_by is None
+
+
 def uses_index(plan: GatherPlan) -> bool:
-    """Returns whether gathering the rows may be faster than pushing the statement down. Each run then decides.
+    """Returns whether gathering the rows may be faster than pushing the statement down. Each run then decides."""
+    return bool(plan.unions) or searches_index(plan)
+
+
+def searches_index(plan: GatherPlan) -> bool:
+    """Works like `uses_index` for the plan without its unions.
 
     That is so if an index may find the rows of the plan's only scan better than the primary key, or if the shards can
     skip its OFFSET. It is also so if the statement only asks for minimums and maximums, and a key leads to each.

@@ -26,7 +26,7 @@ from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.row_filters import RowFilter as RowFilter
 from nodes.sql.gather.row_filters import Tuples as Tuples
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
-from nodes.sql.plan import IndexedTable, SortKey
+from nodes.sql.plan import IndexedTable, Scan, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, TableDef
 from nodes.sql.shard_map import ShardMap
@@ -60,6 +60,14 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
         return self.row_mode or (LockMode.X if self.writes else LockMode.S)
 
 
+def context_of(base: ReadContext, scan: Scan, in_snapshot: bool) -> ReadContext:
+    """Returns `base` with the locks that a scan needs. A statement that searches `in_snapshot` takes them later."""
+    skips_locked = scan.wait == WaitPolicy.SKIP_LOCKED
+    if in_snapshot and not skips_locked:
+        return msgspec.structs.replace(base, at_snapshot=True)
+    return ReadContext(base.statement, base.shards, scan.writes, scan.wait, skips_locked, base.max_rows, scan.row_mode)
+
+
 class ReadPlan(msgspec.Struct, array_like=True):
     """Says how to read some rows of `table`.
 
@@ -87,6 +95,7 @@ class ReadPlan(msgspec.Struct, array_like=True):
     residual: tuple[list[str], list[Value]] | None = None
     estimated_rows: float | None = None
     estimated_matches: float | None = None
+    is_index_only: bool = False  # the reader wants the entries of the index, and not their rows
 
 
 def find(

@@ -13,6 +13,8 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 6. A subquery whose columns have effects, such as `nextval`, computes them for all its rows. So no join, min, max or
    sort above it restricts it.
 
+Further rules are in unions.py, first_matches.py, self_joins.py and transitivity.py.
+
 For example, `orders JOIN lines ON lines.order_id = orders.id WHERE orders.id = $1` has two scans. Rule 1 restricts that
 of `orders` to the id $1, and rule 2 that of `lines` to the ids of the gathered orders. planner.py decides which scan is
 read first.
@@ -32,18 +34,31 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from nodes.sql import tree
-from nodes.sql.gather.lineage import DISCARDED, DRIVING, JOINS, ROW_BY_ROW, SIDES, ColumnSource, Lineage, strip_relabel
+from nodes.sql.gather.lineage import (
+    DISCARDED,
+    DRIVING,
+    GROUPINGS,
+    JOINS,
+    ROW_BY_ROW,
+    SIDES,
+    ColumnSource,
+    Lineage,
+    join_conditions,
+    side_of,
+    strip_relabel,
+)
 from nodes.sql.gather.subqueries import searched_columns, subplans_in
 from nodes.sql.locks import LockMode, WaitPolicy
-from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, SortKey, TopN
+from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, ShardSql, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
 from nodes.sql.schema import NUMERIC, TEXT, TableDef
 from nodes.sql.tree import CmdType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
-from nodes.sql.values import collations, types
+from nodes.sql.values import collations, key_casts, types
 from txstore.errors import NotSupported
 
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
+_SORTED = "1"  # PostgreSQL's AGG_SORTED: an AGG node keeps the order of its input
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _SORTED_TYPES = (*types.STORED_AS_INTEGERS, *types.TEXTS, NUMERIC)  # their min and max may take the first row
 # These are the ids of the type TEXT and of its operator `=`.
@@ -68,7 +83,9 @@ class ScanCollector:
     scans: list[Scan] = field(default_factory=list)
     covered: set[int] = field(default_factory=set)
     lineage: Lineage = field(init=False)
-    _rt_indexes: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
+    nodes: list[Node] = field(default_factory=list)  # of each scan
+    visited: list[tuple[Node, dict[str, ColumnSource]]] = field(default_factory=list)  # all nodes, with their `params`
+    has_repeated_scans: bool = False  # several expressions share a subplan, so one node has several scans
     _visited: set[int] = field(default_factory=set)  # the numbers of subplans
 
     def __post_init__(self) -> None:
@@ -94,6 +111,7 @@ class ScanCollector:
             if initial["subLinkType"] in _VALUE_SUBLINKS:
                 origins = [self.lineage.origin(plan, target["expr"]) for target in plan["targetlist"]]
                 params = _bind_params(params, initial["setParam"], origins)
+        self.visited.append((node, params))
         self._add_scan(node, params)
         for name in ("lefttree", "righttree", "subplan", "appendplans", "mergeplans"):
             # A nested loop passes values of its outer row to its inner side.
@@ -145,28 +163,43 @@ class ScanCollector:
                 )
                 scan.writes = scan.writes or mark["strength"] in EXCLUSIVE_STRENGTHS
                 scan.wait = WAITS[mark["waitPolicy"]]
+        self.has_repeated_scans |= id(node) in self.lineage.positions
         self.lineage.positions[id(node)] = len(self.scans)
         self.scans.append(scan)
         self.lineage.tables.append(table)
-        self._rt_indexes.append(int(rt_index))
-        scope = expressions.Scope(self.names, table, self.parameters, rt_index)
-        parts = expressions.conjuncts(node["qual"]) if node[""] == "SEQSCAN" else []
-        scan.is_complete = node[""] == "SEQSCAN"
+        self.nodes.append(node)
+        if node[""] == "SEQSCAN":
+            self._add_conditions(scan, len(self.scans) - 1, expressions.conjuncts(node["qual"]), params)
+
+    def scan_under(self, number: int, parts: list[Node], params: dict[str, ColumnSource]) -> Scan:
+        """Returns a new scan with the table and the locks of the scan `number`, whose filter has these conjuncts."""
+        given = self.scans[number]
+        scan = Scan(given.table, writes=given.writes, wait=given.wait, row_mode=given.row_mode)
+        self._add_conditions(scan, number, parts, params)
+        return scan
+
+    def _add_conditions(self, scan: Scan, number: int, parts: list[Node], params: dict[str, ColumnSource]) -> None:
+        """Gives `scan` the conjuncts `parts`, whose variables are those of the scan `number`."""
+        node = self.nodes[number]
+        scope = expressions.Scope(self.names, self.lineage.tables[number], self.parameters, node["scanrelid"])
+        scan.is_complete = True
         for part in parts:
             bound_count = len(scan.equal) + len(scan.ranges)
             conjunct_count = len(scan.conjuncts)
             with suppress(expressions.Untranslatable):
-                self._add_parameter(scan, scope, part, params)
+                self._add_parameter(scan, node, scope, part, params)
             with suppress(expressions.Untranslatable):
                 _add_filter(scan, scope, part)
             with suppress(expressions.Untranslatable):
-                self._add_folded(node, scope, part, params)
+                self._add_folded(scan, node, scope, part, params)
             if len(scan.conjuncts) == conjunct_count:
                 scan.is_complete = False
             elif len(scan.equal) + len(scan.ranges) > bound_count:
                 scan.restated.append(scan.conjuncts[-1])
 
-    def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
+    def _add_parameter(
+        self, scan: Scan, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]
+    ) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
         if not self.lineage.is_equality(part):
             return
@@ -181,8 +214,16 @@ class ScanCollector:
                     scan.equal.append(EqualityFilter(item.compared, item.type, item.column, array=parameter))
                 elif operand["paramkind"] == ParamKind.PARAM_EXEC:
                     self._link(scan, item, params.get(operand["paramid"]))
-            elif operand[""] == "PARAM" and operand["paramkind"] == ParamKind.PARAM_EXEC and part[""] == "OPEXPR":
-                self._link(scan, scope.translate(row_side), params.get(operand["paramid"]))
+            elif part[""] == "OPEXPR" and (source := self._source_of(value_side, params)) is not None:
+                targets = self.lineage.restrictable(node, row_side)
+                self._link(scan, scope.column_at(targets[0].column) if targets else scope.translate(row_side), source)
+
+    def _source_of(self, expression: Node, params: dict[str, ColumnSource]) -> ColumnSource | None:
+        """Returns the origin of a parameter that another scan sets, also under a cast. Returns None for other nodes."""
+        cast = self.lineage.cast_in(expression)
+        param = strip_relabel(expression if cast is None else cast["arg"])
+        source = params.get(param["paramid"]) if param.get("paramkind") == ParamKind.PARAM_EXEC else None
+        return source if source is None or cast is None else self.lineage.after_cast(source, cast)
 
     def add_whole_filter(self, node: Node) -> None:
         """Gives the shards the whole filter of `node`, which is the input of a write.
@@ -205,19 +246,18 @@ class ScanCollector:
 
     def _add_join(self, node: Node) -> None:
         """For each equality of a join, restricts the scan of a discarded side to the values of the other side."""
-        clauses = [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
-        for part in [clause for clause in expressions.conjuncts(clauses) if clause[""] == "OPEXPR"]:
+        for part in [clause for clause in join_conditions(node) if clause[""] == "OPEXPR"]:
             folding = self._equality_folding(part)
             for operand, partner in (
                 (part["args"], part["args"][::-1]) if folding or self.lineage.is_equality(part) else ()
             ):
-                side = strip_relabel(operand).get("varno")
-                if side not in DISCARDED[node["jointype"]] or side == strip_relabel(partner).get("varno"):
+                side = side_of(operand)
+                if side not in DISCARDED[node["jointype"]] or side == side_of(partner):
                     continue
-                source = self.lineage.origin(node, partner)
-                for target in self.lineage.restrictable(node, operand):
+                source = self.lineage.origin(node, partner, may_cast=not folding)
+                for target in self.lineage.restrictable(node, operand, may_cast=not folding):
                     if folding:
-                        self._link_folded(target, folding, source)
+                        self._link_folded(self.scans[target.scan], target, folding, source)
                     else:
                         self._link_column(target, source)
 
@@ -230,10 +270,11 @@ class ScanCollector:
         """Restricts `item` in `scan` to the values of the `source` column, if the engine can compare the two."""
         if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
             return
-        if types.family(self.lineage.tables[source.scan].columns[source.column].type) == types.family(item.type):
-            scan.equal.append(
-                EqualityFilter(item.compared, item.type, item.column, source=(source.scan, source.column))
-            )
+        source_type = self.lineage.tables[source.scan].columns[source.column].type
+        is_cast = key_casts.is_convertible(source_type, item.type)  # these types can be compared in no other way
+        if is_cast or types.family(source_type) == types.family(item.type):
+            joined = source.scan, source.column
+            scan.equal.append(EqualityFilter(item.compared, item.type, item.column, source=joined, is_cast=is_cast))
 
     # -- rules 1 to 3 for CITEXT and nondeterministic collations (values/collations.py)
 
@@ -244,7 +285,9 @@ class ScanCollector:
         is_text = part["opno"] == _TEXT_EQUALS or self.names.operator(part["opno"]) == f"{collations.CITEXT}.="
         return self.lineage.folding(part["opno"], part["inputcollid"]) if is_text else ""
 
-    def _add_folded(self, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
+    def _add_folded(
+        self, scan: Scan, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]
+    ) -> None:
         """Adds the filter for a conjunct that compares a column with values under a folding."""
         if not (folding := self._equality_folding(part)):
             return
@@ -254,7 +297,7 @@ class ScanCollector:
         if (target := self.lineage.origin(node, column)) is None:
             return
         if value.get("paramkind") == ParamKind.PARAM_EXEC:
-            self._link_folded(target, folding, params.get(value["paramid"]))
+            self._link_folded(scan, target, folding, params.get(value["paramid"]))
             return
         equal = self._folded_filter(target, folding)
         if is_list and value.get("paramkind") == ParamKind.PARAM_EXTERN:
@@ -268,15 +311,15 @@ class ScanCollector:
             if not items or value.get("multidims") == "true" or any(item.uses_row for item in items):
                 return
             equal.computed = expressions.shard_sql(", ".join([item.sql for item in items]))
-        self.scans[target.scan].equal.append(equal)
+        scan.equal.append(equal)
 
-    def _link_folded(self, target: ColumnSource, folding: str, source: ColumnSource | None) -> None:
+    def _link_folded(self, scan: Scan, target: ColumnSource, folding: str, source: ColumnSource | None) -> None:
         """Does what `_link` does, for columns that are compared under a folding."""
         if source is not None:
             equal = self._folded_filter(target, folding)
             equal.source = source.scan, source.column
             if types.family(self.lineage.tables[source.scan].columns[source.column].type) == types.family(equal.type):
-                self.scans[target.scan].equal.append(equal)
+                scan.equal.append(equal)
 
     def _folded_filter(self, target: ColumnSource, folding: str) -> EqualityFilter:
         column = self.lineage.tables[target.scan].columns[target.column]
@@ -292,7 +335,7 @@ class ScanCollector:
         calls = [
             expression for expression in tree.walk([node["targetlist"], node["qual"]]) if expression[""] == "AGGREF"
         ]
-        keys = [key for call in calls if (key := self._extreme_key(node, call))]
+        keys = [key for call in calls if (key := self.extreme_key(node, call))]
         number = self.lineage.positions.get(id(node["lefttree"]), -1)
         if number < 0 or not self.scans[number].is_complete or len(keys) < len(calls):
             return
@@ -301,12 +344,12 @@ class ScanCollector:
             if self.scans[number].first_by not in (None, [key]):
                 self.scans.append(replace(self.scans[number], equal=list(self.scans[number].equal)))
                 self.lineage.tables.append(self.lineage.tables[number])
-                self._rt_indexes.append(self._rt_indexes[number])
+                self.nodes.append(self.nodes[number])
                 number = len(self.scans) - 1
             self.scans[number].first_by = [key]
             self.lineage.extremes[id(call)] = ColumnSource(number, key.column, may_restrict=False)
 
-    def _extreme_key(self, node: Node, call: Node) -> SortKey | None:
+    def extreme_key(self, node: Node, call: Node) -> SortKey | None:
         """Returns the order whose first row answers the aggregate `call`, or None if there is none."""
         name = self.names.function(call["aggfnoid"])
         if name not in ("min", "max") or call["aggfilter"] or len(call["args"]) != 1:
@@ -367,6 +410,21 @@ class ScanCollector:
 
     def top_n(self, top: Node) -> TopN | None:
         """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`, or None if they cannot."""
+        if (limit := self.limit_of(top)) is None:
+            return None
+        scans, order, is_full_order = self._ordered_scans(top["lefttree"], top, with_groups=True)
+        if not scans:
+            return None
+        # The keys after the primary key only sort the results of one row.
+        unsorted = set(self.lineage.tables[scans[0]].primary_key)
+        for count, sort_key in enumerate(order, 1):
+            unsorted.discard(sort_key.column)
+            if not unsorted:
+                return TopN(scans[0], order[:count], True, limit)
+        return TopN(scans[0], order, is_full_order, limit)
+
+    def limit_of(self, top: Node) -> ShardSql | None:
+        """Returns the SQL of the LIMIT and the OFFSET of a node, or None unless it takes a known number of rows."""
         if top[""] != "LIMIT" or not top["limitCount"] or top["limitOption"] == LimitOption.LIMIT_OPTION_WITH_TIES:
             return None
         try:
@@ -374,8 +432,7 @@ class ScanCollector:
             limits = [scope.translate(top[name]).sql if top[name] else "0" for name in ("limitCount", "limitOffset")]
         except expressions.Untranslatable:
             return None
-        scans, order, is_full_order = self._ordered_scans(top["lefttree"], top)
-        return TopN(scans[0], order, is_full_order, expressions.shard_sql(", ".join(limits))) if scans else None
+        return expressions.shard_sql(", ".join(limits))
 
     def offset_parameter(self, top: Node) -> int:
         """Returns the position of the parameter that is the OFFSET of the LIMIT node `top` and nothing else, if that
@@ -403,7 +460,7 @@ class ScanCollector:
         scans, order, is_full_order = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
         if not scans:
             return None
-        scan = min(scans, key=self._rt_indexes.__getitem__)
+        scan = min(scans, key=lambda number: int(self.nodes[number]["scanrelid"]))
         sorted_columns = [key.column for key in order]
         tie_breakers = [
             SortKey(column, False, False)
@@ -412,17 +469,33 @@ class ScanCollector:
         ]
         return PagedScan(scan, order + tie_breakers) if is_full_order or not tie_breakers else None
 
-    def _ordered_scans(self, top: Node, query: Node) -> tuple[list[int], list[SortKey], bool]:
+    def _ordered_scans(
+        self, top: Node, query: Node, with_groups: bool = False
+    ) -> tuple[list[int], list[SortKey], bool]:
         """Returns the scans whose first rows in an order give the first results of `top`, that order, and whether it
-        has all sort keys. A nested loop keeps the order of its outer side, so the sort may lie below joins."""
+        has all sort keys. A nested loop keeps the order of its outer side, so the sort may lie below joins.
+
+        `with_groups` is as in `drivers`.
+        """
         node = top
-        while node[""] in _KEEPING_ORDER and (below := node.get("subplan") or node["lefttree"]):
+        groupings = []
+        while below := node.get("subplan") or node["lefttree"]:
+            if (
+                with_groups
+                and node[""] in GROUPINGS
+                and below[""] == "SORT"
+                and node.get("aggstrategy", _SORTED) == _SORTED
+            ):
+                groupings.append(node)
+            elif node[""] not in _KEEPING_ORDER:
+                break
             node = below
         if node[""] == "SORT" and self.lineage.has_effects_below(node):
             return [], [], False
         if node[""] == "SORT":
-            scan, order = self._order(node)
-            scans = [scan] if scan in self.drivers(node["lefttree"]) else []
+            scan, order = self.order_of(node)
+            is_driver = scan in self.drivers(node["lefttree"], with_groups)
+            scans = [scan] if is_driver and all(self.lineage.groups_by_key(each, scan) for each in groupings) else []
             return scans, order, len(order) == int(node["numCols"])
         # Without a SORT node, the order may still come from another node. `ressortgroupref` is not 0 for a column that
         # ORDER BY or GROUP BY names.
@@ -435,11 +508,15 @@ class ScanCollector:
 
         PostgreSQL may sort by either of two such columns.
         """
-        theirs = [equal.source for equal in self.scans[origin.scan].equal if equal.column == origin.column]
+        theirs = [
+            equal.source
+            for equal in self.scans[origin.scan].equal
+            if equal.column == origin.column and not equal.is_cast
+        ]
         ours = [equal.column for equal in self.scans[scan].equal if equal.source == (origin.scan, origin.column)]
         return next((ColumnSource(scan, column) for column in ours if (scan, column) in theirs), origin)
 
-    def _order(self, sort: Node) -> tuple[int, list[SortKey]]:
+    def order_of(self, sort: Node) -> tuple[int, list[SortKey]]:
         """Returns the number of a scan, and the leading keys of a SORT node that are its columns. Without any, that is
         -1 and [].
         """
@@ -460,11 +537,12 @@ class ScanCollector:
             order.append(SortKey(origin.column, sign == ">", nulls_first == "true"))
         return scan, order
 
-    def drivers(self, node: Node) -> list[int]:
+    def drivers(self, node: Node, with_groups: bool = False) -> list[int]:
         """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result.
 
         In `a LEFT JOIN b`, that is the scan of a. It is not that of b, where each part would yield the rows of a that
-        have no partner in it.
+        have no partner in it. `with_groups`, it also looks through a GROUP BY or a DISTINCT that has the scan's primary
+        key, because each group then comes from one row.
         """
         if node[""] == "SEQSCAN" and id(node) in self.lineage.positions:
             number = self.lineage.positions[id(node)]
@@ -473,9 +551,14 @@ class ScanCollector:
             }
             return [number] if scans_of_table - self.covered == {number} else []
         if node[""] in JOINS:
-            return [driver for side in DRIVING[node["jointype"]] for driver in self.drivers(node[SIDES[side]])]
+            return [
+                driver for side in DRIVING[node["jointype"]] for driver in self.drivers(node[SIDES[side]], with_groups)
+            ]
         below = node.get("subplan") or node["lefttree"]
-        return self.drivers(below) if below and node[""] in ROW_BY_ROW and "SORT" not in node[""] else []
+        if with_groups and node[""] in GROUPINGS:
+            drivers = self.drivers(below["lefttree"] if below[""] == "SORT" else below, with_groups)
+            return [driver for driver in drivers if self.lineage.groups_by_key(node, driver)]
+        return self.drivers(below, with_groups) if below and node[""] in ROW_BY_ROW and "SORT" not in node[""] else []
 
 
 # These fields of a plan node hold other plans, and not expressions.

@@ -22,7 +22,7 @@ from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
 from nodes.sql.schema import TableDef
-from nodes.sql.values import collations, types
+from nodes.sql.values import collations, key_casts, types
 from nodes.sql.values.functions import evaluate
 from txstore.protocol.requests import Value
 
@@ -83,7 +83,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         equal = []
         is_complete = self.scan.is_complete
         for equality in self.scan.equal:
-            if (values := self._values(equality)) is not None:
+            if (values := self.values_of(equality)) is not None:
                 equal.append((equality, comparable_values(equality, values)))
             elif equality.source is None:
                 is_complete = False  # an index cannot apply this equality, whose conjunct counts as restated
@@ -99,7 +99,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         row_filter.tries = self.tries
         return row_filter
 
-    def _values(self, equal: EqualityFilter) -> Sequence[Value] | None:
+    def values_of(self, equal: EqualityFilter) -> Sequence[Value] | None:
         """Returns the values that an equality allows, or None if they are not known."""
         if equal.source is not None:
             source = self.sources.get(equal.source[0])
@@ -164,6 +164,8 @@ def fixed_values(equal: EqualityFilter, values: list[Any], parameters: list[str]
 
 def comparable_values(equal: EqualityFilter, values: Sequence[Value]) -> list[Value]:
     """Returns each value once, in the form that the engine compares. NULL equals nothing."""
+    if equal.is_cast:
+        values = key_casts.converted(values, equal.type)
     if equal.folding:
         values = [collations.fold(equal.folding, value) for value in values]
     return list(dict.fromkeys([types.comparable(equal.type, value) for value in values if value is not None]))

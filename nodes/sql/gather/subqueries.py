@@ -77,7 +77,7 @@ def searched_columns(
     links = []
     for operand, shown in pairs:
         is_param = operand.get("paramkind") == ParamKind.PARAM_EXEC
-        source = params.get(operand["paramid"]) if is_param else lineage.origin(node, operand)
+        source = params.get(operand["paramid"]) if is_param else lineage.origin(node, operand, may_cast=True)
         if source is None:
             continue
         # A parameter may also be the result of a subquery, which is NULL if that has no row.

@@ -28,7 +28,7 @@ def add_implied_equalities(plan: GatherPlan) -> None:
         fixed = {equal.column for equal in scan.equal if equal.source is None}
         added: list[EqualityFilter] = []
         for link in scan.equal:
-            if link.source is None or link.folding or link.column not in leading[number] - fixed:
+            if link.source is None or link.is_cast or link.column not in leading[number] - fixed:
                 continue
             is_bypassed = link.source[1] not in leading[link.source[0]]
             for equal in _equalities_of(given, link.source, number):
@@ -46,7 +46,7 @@ def _equalities_of(given: list[list[EqualityFilter]], start: tuple[int, int], av
     found = []
     columns = [start]
     for scan, column in columns:  # the list grows
-        for equal in [equality for equality in given[scan] if equality.column == column and not equality.folding]:
+        for equal in [equality for equality in given[scan] if equality.column == column and not equality.is_cast]:
             if equal.source is None:
                 found.append(equal)
             elif equal.source[0] != avoided and equal.source not in columns:

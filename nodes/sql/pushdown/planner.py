@@ -17,11 +17,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
-from nodes.sql import schema
+from nodes.sql import schema, tree
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
 from nodes.sql.locks import LockMode, RowLocks, WaitPolicy
-from nodes.sql.plan import CLOCKS, MATCHES, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
+from nodes.sql.plan import CLOCKS, MATCHES, Aggregation, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import (
     MAX_SQL_LENGTH,
@@ -252,10 +252,12 @@ class Select:
         items = [self._rows.translate(argument["expr"]) for argument in node["args"] or ()] or [TypedExpr("", "*")]
         forms = operators.aggregate(name, items[0].type)
         # `agglevelsup` is not 0 for an aggregate that belongs to an outer query.
-        if forms is None or type is None or node["aggorder"] or node["aggfilter"] or node["agglevelsup"] != "0":
+        if forms is None or type is None or node["aggorder"] or node["agglevelsup"] != "0":
             raise Untranslatable
         if name in ("min", "max") and not self.scope.input_collation(node).is_bytewise:
             raise Untranslatable
+        if node["aggfilter"]:
+            items[0] = self._filtered(items[0], node["aggfilter"])
         self._aggregates += 1
         whole, partials, merged = forms
         value = items[0].sql
@@ -269,6 +271,11 @@ class Select:
             self.partials += [partial.format(value) for partial in partials]
             return TypedExpr(type, merged.format(*columns), uses_row=True, may_fail=True)
         return TypedExpr(type, whole.format(value), uses_row=True, may_fail=True)
+
+    def _filtered(self, argument: TypedExpr, condition: Node) -> TypedExpr:
+        """Returns the argument of an aggregate as NULL where its FILTER does not hold. All of them skip NULL."""
+        sql = f"(CASE WHEN {self._rows.translate(condition).sql} THEN {1 if argument.sql == '*' else argument.sql} END)"
+        return TypedExpr(argument.type, sql, uses_row=True, collation=argument.collation)
 
     def select_list(self, *more: str) -> str:
         """Returns SELECT with the result columns, followed by the expressions in `more`."""
@@ -333,7 +340,20 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         _merge_groups(plan, table, Select(scope, query, is_merged=True), condition, limits)
     elif select.order or limit_positions or query["distinctClause"]:
         _merge_rows(plan, table, select, condition, limits, keys)
+    plan.aggregation = _aggregation(query, table, plan)
     return plan
+
+
+def _aggregation(query: Node, table: schema.TableDef, search: SearchPlan) -> Aggregation:
+    """Returns how an index can serve the aggregates of a query, whose pushdown is `search` (gather/aggregates.py)."""
+    is_grouped = query["hasAggs"] == "true" or query["groupClause"] or query["distinctClause"]
+    if not is_grouped or not query["jointree"]["quals"]:
+        return Aggregation.NONE
+    nodes = tree.walk([query["targetList"], query["havingQual"], query["rtable"][-1].get("groupexprs")])
+    used = {table.visible[int(node["varattno"]) - 1] for node in nodes if node[""] == "VAR" and node["varno"] == "1"}
+    # The entries of a group may be on other shards than its rows, so the gateway must merge the groups.
+    is_merged = search.names[-1:] == (MATCHES,)
+    return Aggregation.OF_KEYS if is_merged and used <= set(table.primary_key) else Aggregation.OF_ROWS
 
 
 def _merge_rows(

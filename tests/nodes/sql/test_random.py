@@ -13,6 +13,7 @@ from tests.nodes.sql.fuzz.code import CodeRound
 from tests.nodes.sql.fuzz.inline import InlineRound
 from tests.nodes.sql.fuzz.migrations import MigrationRound
 from tests.nodes.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
+from tests.nodes.sql.fuzz.searches import EAGER_LIMITS, SearchRound
 from tests.nodes.sql.fuzz.storage import CYCLE, StorageRound
 from tests.nodes.sql.fuzz.values import TYPES
 from tests.support.tiers import long
@@ -103,6 +104,18 @@ def test_the_paths_of_large_statements_agree_with_postgresql(large_path, seed):
 def test_inline_plans_agree_with_postgresql(seed):
     with database_pair(PATHS["event loop"], HISTORY_KEPT_MS) as databases:
         InlineRound(databases, seed).run()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize(
+    "constants",
+    [PATHS["event loop"], [*TINY_LIMITS, *PATHS["workers"]], LARGE_PATHS["spilled"]],
+    ids=["event loop", "workers", "spilled"],
+)
+def test_restricted_scans_agree_with_postgresql(constants, seed):
+    with database_pair([*constants, *EAGER_LIMITS], HISTORY_KEPT_MS) as databases:
+        SearchRound(databases, seed + len(constants)).run()
 
 
 @pytest.mark.long

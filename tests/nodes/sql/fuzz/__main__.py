@@ -14,10 +14,11 @@ from tests.nodes.sql.fuzz.code import CodeRound
 from tests.nodes.sql.fuzz.inline import InlineRound
 from tests.nodes.sql.fuzz.migrations import MigrationRound
 from tests.nodes.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, MismatchError, Round, shortened
+from tests.nodes.sql.fuzz.searches import EAGER_LIMITS, SearchRound
 from tests.nodes.sql.fuzz.storage import StorageRound
 from tests.support import programs
 
-KINDS = {each.NAME: each for each in (Round, StorageRound, InlineRound, MigrationRound, CodeRound)}
+KINDS = {each.NAME: each for each in (Round, StorageRound, InlineRound, MigrationRound, CodeRound, SearchRound)}
 
 
 def main() -> int:
@@ -33,7 +34,7 @@ def main() -> int:
     started = time.monotonic()
     kinds = [arguments.only] if arguments.only else KINDS
     rounds = ((seed, kind) for seed in itertools.count(arguments.seed) for kind in kinds)
-    with database_pair(TINY_LIMITS, HISTORY_KEPT_MS) as databases:
+    with database_pair([*TINY_LIMITS, *EAGER_LIMITS], HISTORY_KEPT_MS) as databases:
         while counts.total() + failures < arguments.count:
             seed, kind = next(rounds)
             fuzz_round = KINDS[kind](databases, seed)

@@ -1,0 +1,79 @@
+"""Has the shards compute aggregates behind an index (nodes/sql/gather/aggregates.py)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from nodes.gateway.execution import explain
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.statements import Rows, parts_of
+from nodes.sql.gather.aggregates import AggregateEntries, AggregateRows, Fragments
+from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.steps import IndexLookup, PlanRead
+from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement
+from nodes.sql.schema import TableDef
+from txstore.protocol.requests import Results
+from txstore.protocol.workload import EvaluatedBy
+
+
+async def aggregate_behind_index(
+    gateway: Services, reads: ShardReads, number: int, bound: BoundStatement
+) -> Results | None:
+    """Runs or explains a statement with `GatherPlan.aggregation`, whose place in its request is `number`.
+
+    Returns None if no index helps. Raises SnapshotTooOld if the index is younger than the snapshot.
+    """
+    assert bound.gathered is not None, "its gathered plan describes the search"
+    direct = await _behind_index(reads, ReadContext(number, gateway.host.shards), bound, bound.gathered)
+    if direct is None:
+        return None
+    bound.evaluator = direct.evaluator = EvaluatedBy.SHARDS
+    if bound.is_explained:
+        return [await explain.direct(gateway, reads, direct, partial(_run, reads))]
+    results = await gateway.statements.merge([direct], await _run(reads, [direct]), reads.user, reads.deadline)
+    reads.record(bound.is_further_part)
+    bound.row_count = direct.row_count
+    bound.rows_read = reads.row_count + direct.rows_read
+    bound.matches_by_table = direct.matches_by_table
+    return results
+
+
+async def _run(reads: ShardReads, bound_statements: list[BoundStatement]) -> Rows:
+    return {**await reads.run(parts_of(bound_statements))}
+
+
+async def _behind_index(
+    reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
+) -> BoundStatement | None:
+    """Returns a copy of the statement whose fragments read only what an index finds, or None."""
+    plan = gathered.plan
+    if not set(bound.fragments) <= set(context.shards.live):  # a shard has split since the statement was bound
+        return None
+    stored = plan.tables[0]
+    read = PlanRead(context, stored, plan.scans[0], gathered.values, plan.parameters)
+    read.statistics = reads.estimator.of(stored.table)
+    if plan.aggregation is Aggregation.OF_KEYS:
+        index_only = await reads.compute(AggregateEntries(read, bound.fragments))
+        if index_only is not None:
+            return _with_fragments(bound, *index_only)
+    read_plan: ReadPlan = await reads.compute(read)
+    if read_plan.index is None:
+        return None
+    read_plan.fallback = None
+    read_plan.is_index_only = True
+    (entries,) = await reads.fetch([read_plan])
+    if entries.is_truncated:
+        return None
+    lookup = IndexLookup(context, stored.table, read_plan.index, entries.packed)
+    fragments = await reads.compute(AggregateRows(lookup, bound.fragments))
+    return None if fragments is None else _with_fragments(bound, stored.table, fragments)
+
+
+def _with_fragments(bound: BoundStatement, searched: TableDef, fragments: Fragments) -> BoundStatement:
+    direct = replace(bound, gathered=None, searched_table=searched)
+    direct.merge = replace(bound.merge, is_partial=bool(bound.merge.sql))
+    direct.fragments = fragments  # the constructor would take a single one for the whole statement
+    return direct

@@ -1,0 +1,67 @@
+"""Spares the second scan of a table that is joined with itself by its primary key.
+
+ORMs write `WHERE id IN (SELECT id FROM the_same_table WHERE …)` to combine filters. All scans of a table see the same
+gathered rows. So a scan that needs only the keys of another one's rows has them already, and is *covered*. The other
+one is then the table's only scan, so that a LIMIT can restrict it.
+
+If each of the two scans needs only the keys of the other, a row must pass both filters. So the remaining scan takes
+over the restrictions of the covered one.
+"""
+
+from __future__ import annotations
+
+from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.plan import GatherPlan, Scan
+
+
+def cover_self_joins(plan: GatherPlan, collector: ScanCollector) -> None:
+    """Adds the scans that need not be read to the collector's `covered`."""
+    covered = collector.covered
+    # The tables of subqueries come last in the range table. They go first, because an ORDER BY names the others.
+    for number in sorted(range(len(plan.scans)), key=lambda each: -int(collector.nodes[each]["scanrelid"])):
+        scan = plan.scans[number]
+        if scan.writes or scan.has_row_mark or scan.first_by is not None:
+            continue
+        for other in _key_sources(plan, scan):
+            remaining = plan.scans[other]
+            is_mutual = number in _key_sources(plan, remaining)
+            # The remaining scan could not take over these searches, which may be the only good ones.
+            has_searches = not scan.is_complete or any(union.scan == number for union in plan.unions)
+            if other != number and other not in covered and not (is_mutual and has_searches):
+                if is_mutual:
+                    _take_over(remaining, scan)
+                _redirect(plan, number, other)
+                covered.add(number)
+                plan.unions = [union for union in plan.unions if union.scan != number]
+                break
+
+
+def _key_sources(plan: GatherPlan, scan: Scan) -> list[int]:
+    """Returns the scans of the same table to whose primary keys the scan is restricted. That must be one column."""
+    key = plan.tables[scan.table].table.primary_key
+    return [
+        equal.source[0]
+        for equal in scan.equal
+        if equal.source is not None and (equal.column,) == (equal.source[1],) == key
+        if plan.scans[equal.source[0]].table == scan.table
+    ]
+
+
+def _take_over(remaining: Scan, scan: Scan) -> None:
+    remaining.equal = remaining.equal + [equal for equal in scan.equal if equal not in remaining.equal]
+    remaining.conjuncts = list(dict.fromkeys(remaining.conjuncts + scan.conjuncts))
+    remaining.restated = remaining.restated + scan.restated
+    remaining.ranges = remaining.ranges + scan.ranges
+    remaining.patterns = remaining.patterns + scan.patterns
+    remaining.has_like = remaining.has_like or scan.has_like
+    remaining.is_complete = remaining.is_complete and scan.is_complete
+
+
+def _redirect(plan: GatherPlan, covered: int, other: int) -> None:
+    """Lets the scans that take values from a covered one take them from the `other`, which has all its rows."""
+    for scan in plan.scans:
+        for equal in scan.equal:
+            if equal.source is not None and equal.source[0] == covered:
+                equal.source = (other, equal.source[1])
+    remaining = plan.scans[other]
+    remaining.equal = [equal for equal in remaining.equal if equal.source is None or equal.source[0] != other]
