@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from itertools import count
 
-from txstore.protocol.lexer import is_number, is_string, scan, tokenize
+from txstore.protocol.lexer import is_number, is_string, tokenize
 
 MAX_CHARACTERS = 1_000
 LIST = re.compile(r"\?(?> ?, ?-?\?)++")  # matches `?, ?, ?`
@@ -34,7 +34,7 @@ def normalized(sql: str) -> str:
     """
     pieces: list[str] = []
     end = 0
-    for token in scan(sql):
+    for token in tokenize(sql):
         # Any run of spaces and comments becomes one space.
         if token.start > end:
             pieces.append(" ")

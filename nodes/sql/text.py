@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 import sys
 from enum import Enum, IntEnum, auto
+from functools import lru_cache
 from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
@@ -19,7 +20,7 @@ from nodes.sql.plan import ExplainFormat
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.classifier import command_name
-from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
+from txstore.protocol.lexer import LONG_STRING, MAX_REMEMBERED, Token, name, statement_ends, tokenize
 from txstore.protocol.quoting import escape_name
 from txstore.protocol.requests import Params
 
@@ -135,6 +136,15 @@ def read(sql: str, style: ParameterStyle) -> StatementText:
 
 def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
+    return set(_cached_identifiers(sql)) if len(sql) <= MAX_REMEMBERED else _identifiers(sql)
+
+
+@lru_cache(maxsize=512)  # each evaluation of a gathered statement asks again
+def _cached_identifiers(sql: str) -> tuple[str, ...]:
+    return tuple(_identifiers(sql))
+
+
+def _identifiers(sql: str) -> set[str]:
     names = set(map(name, set(_WORD.findall(sql))))
     tokens = tokenize(sql) if '"' in sql or "'" in sql or _DOLLAR_TAG.search(sql) else []
     for lexeme in {token.text for token in tokens if '"' in token.text}:

@@ -18,6 +18,7 @@ import uuid
 from array import array
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -32,10 +33,17 @@ Node = dict[str, Any]
 # InvalidOid, in any field that may name an object
 INVALID_OID = "0"
 
-_TOKEN = re.compile(r":constvalue\s\d+\s\[[^\]]*+\]|[(){}]|(?:[^ \n(){}\\]++|\\.)++", re.S)
+# This matches some words, and then a bracket or a whole variable, which is the most frequent node.
+_UP_TO_BRACKET = re.compile(r"([^(){}\\]*+(?:\\.[^(){}\\]*+)*+)(\{VAR [^}]*+\}|[(){}]?)", re.S)
+_WORD = re.compile(r"(?:[^ \\]++|\\.)++", re.S)
+# Each join lists all columns below it, which may be most of a tree. Only a variable for a whole row refers to such a
+# list, unless it has an expression, as for the USING of a FULL JOIN.
+_PLAIN_JOIN_COLUMNS = re.compile(r":joinaliasvars \((?:\{VAR [^}]*+\} ?|<> ?)++\)")
+_NULLS: dict[str, str | None] = {"<>": None}
+_LEAVES = frozenset(("VAR", "CONST", "ALIAS"))  # these nodes have no others within them
 _BYTES = re.compile(r"(.{1,100000})\s", re.S)
 # PostgreSQL wraps a line after 78 characters, and within a word if the line has no space.
-_CUT_WORD = re.compile(r"^[^ \n]{78}\n", re.M)
+_CUT_WORD = re.compile(r"\n[^ \n]{78}\n")
 _SINCE_2000 = 946_684_800_000_000  # PostgreSQL counts microseconds from this moment
 # The widths in bytes of the types that are integers in PostgreSQL's memory.
 _BY_VALUE = {**dict.fromkeys((*types.STORED_AS_INTEGERS, BOOLEAN), 8), DATE: 4, REAL: 4, SMALLINT: 2, INT: 4}
@@ -165,35 +173,70 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
     """
     if is_wrapped and _CUT_WORD.search(text):
         raise NotSupported("a long name with this many special characters")
+    text = text.replace("\n", " ")
+    if " :varattno 0 " not in text:
+        text = _PLAIN_JOIN_COLUMNS.sub(":joinaliasvars <>", text)
     parents: list[tuple[Any, str]] = []
     current: Any = []
-    field = ""  # the field of the node `current` that gets the next value
-    tokens = iter(_TOKEN.findall(text))
-    for token in tokens:
-        value: Any = token
-        if token == "{" or token == "(":
+    field = ""  # the field of the node `current` that gets the next node or list
+    for words, bracket in _UP_TO_BRACKET.findall(text):
+        if type(current) is list:
+            if words and words != " ":
+                current += _values(_words(words))
+        elif words.startswith("CONST ") and words[-1] == "]":
+            fields, _, value = words.partition(" :constvalue")
+            current.update(_fields(fields)[0], datum=parse_datum(value))
+        elif words:
+            values, field = _fields(words)
+            current.update(values)
+        if bracket == "{" or bracket == "(":
             parents.append((current, field))
-            current = {"": next(tokens)} if token == "{" else []
-            field = ""
-            continue
-        if token == "}" or token == ")":
-            value = current
-            current, field = parents.pop()
-        elif not field and type(current) is dict:
-            # Within a node, a token is a constant's whole value, or else the name of the next field.
-            if token[-1] == "]":
-                current["datum"] = parse_datum(token)
+            current = {} if bracket == "{" else []
+        elif bracket:
+            if len(bracket) > 1:
+                value = _variable(bracket).copy()
             else:
-                field = token.rpartition(".")[2].removeprefix(":")
-            continue
-        elif token == "<>":
-            value = None
-        if field:
-            current[field] = value
-            field = ""
-        else:
-            current.append(value)
+                value = current
+                current, field = parents.pop()
+            if type(current) is list:
+                current.append(value)
+            else:
+                current[field] = value
     return current[0]
+
+
+@lru_cache(maxsize=4_096)
+def _variable(text: str) -> Node:
+    """Parses a VAR. Its only list has the joins that may make it NULL."""
+    before, _, rest = text[1:-1].partition("(")
+    joins, _, after = rest.partition(")")
+    fields, field = _fields(before)
+    return {**fields, field: joins.split(), **_fields(after)[0]} if rest else fields
+
+
+def _words(text: str) -> list[str]:
+    return _WORD.findall(text) if "\\" in text or "  " in text else text.strip(" ").split(" ")
+
+
+def _values(words: list[str]) -> list[str | None]:
+    return list(map(_NULLS.get, words, words, strict=True))
+
+
+@lru_cache(maxsize=4_096)  # most parts of a tree describe columns, and occur again in it or in the next one
+def _fields(text: str) -> tuple[dict[str, str | None], str]:
+    """Parses the part of a node between two brackets. Returns its fields, and the name of a last one without a value.
+
+    The first part begins with the kind of the node, and the others with a space.
+    """
+    words = _words(text) if text[0] == " " else ["", *_words(text)]
+    names = list(map(_field_name, words[::2]))
+    return dict(zip(names, _values(words[1::2]), strict=False)), names[-1]
+
+
+@lru_cache(maxsize=4_096)
+def _field_name(word: str) -> str:
+    """Turns `:scan.plan.qual` into `qual`."""
+    return word.rpartition(".")[2].removeprefix(":")
 
 
 def parse_datum(token: str) -> bytes:
@@ -230,7 +273,10 @@ def walk(tree: Any) -> Iterator[Node]:
         item = pending.pop()
         if type(item) is dict:
             yield item
-            pending += [value for value in item.values() if type(value) is not str]
+            if item[""] == "TARGETENTRY":  # most nodes are these, or leaves
+                pending.append(item["expr"])
+            elif item[""] not in _LEAVES:
+                pending += [value for value in item.values() if value is not None and type(value) is not str]
         elif type(item) is list:
             pending += item
 

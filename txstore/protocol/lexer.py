@@ -20,6 +20,7 @@ from txstore.errors import TooLarge
 
 LONG_STRING = 2_000  # a string with more characters is long, and does not count towards a `max_length`
 MAX_LITERALS = 1_000
+MAX_REMEMBERED = 50_000  # characters of a text whose tokens are cached
 
 _CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
 _LINE_COMMENT = r"--[^\r\n]*+"
@@ -78,7 +79,12 @@ def tokenize(sql: str, max_length: int = 0) -> list[Token]:
 
     Unless `max_length` is 0, it raises TooLarge if the text has more characters than that without its long strings.
     """
-    return list(scan(sql, max_length))
+    return list(_tokens_of(sql) if len(sql) <= MAX_REMEMBERED and not max_length else scan(sql, max_length))
+
+
+@lru_cache(maxsize=2)  # the steps of one analysis look at the same text
+def _tokens_of(sql: str) -> tuple[Token, ...]:
+    return tuple(scan(sql))
 
 
 def scan(sql: str, max_length: int = 0) -> Iterator[Token]:

@@ -197,8 +197,9 @@ def _analyse(
     # Get the typed tree. If it shows times that depend on PostgreSQL's clock, edit the text and get it again.
     stmt = with_calls(database.connection, stmt)
     with client_error_positions(stmt):
-        referenced = database.referenced(identifiers := text.identifiers_in(stmt.sql))
-        database.load(database.named(identifiers))
+        named = database.named(identifiers := text.identifiers_in(stmt.sql))
+        referenced = database.referenced(identifiers) if database.reads_catalogs(identifiers, named) else named
+        database.load(named)
         plan, query = _describe_intact(database, stmt.sql, identifiers)
     refuse_physical(database, query)
     refuse_foreign_money(database, query, identifiers)
