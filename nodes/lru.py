@@ -25,9 +25,22 @@ class LruCache[K, V]:
 
     def put(self, key: K, value: V, size: int) -> None:
         """Replaces the value under this key. `size` is the memory of both in bytes."""
-        if (replaced := self._entries.pop(key, None)) is not None:
-            self.used_bytes -= replaced[1]
+        self.pop(key)
         self._entries[key] = value, size
         self.used_bytes += size
         while self.used_bytes > self.max_bytes:
-            self.used_bytes -= self._entries.popitem(last=False)[1][1]
+            self.pop_oldest()
+
+    def pop(self, key: K) -> V | None:
+        """Removes the value under this key, and returns it or None."""
+        if key not in self._entries:
+            return None
+        value, size = self._entries.pop(key)
+        self.used_bytes -= size
+        return value
+
+    def pop_oldest(self) -> V:
+        """Removes the least recently used value, and returns it."""
+        value, size = self._entries.popitem(last=False)[1]
+        self.used_bytes -= size
+        return value

@@ -142,7 +142,7 @@ PROCESS = (
     Metric("txstore_sql_plans_total", MetricKind.COUNTER,
            help="Statement texts that were not in the plan cache. Use parameters if the rate is high."),
     Metric("txstore_sql_plans_cached", MetricKind.GAUGE,
-           help="Statement texts whose analysis is cached. At 2,000, the cache is full."),
+           help="Plans in the cache. It holds 192 MiB of them, which is about 7,000 plans of an ORM's statements."),
     Metric("process_cpu_seconds_total", MetricKind.COUNTER, is_essential=True,
            help="Processor time used. A rate near 1 means that the node's loop is full."),
     Metric("process_resident_memory_bytes", MetricKind.GAUGE, is_essential=True,

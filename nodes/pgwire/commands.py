@@ -31,7 +31,8 @@ SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call o
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_CASTS = 500
 CACHED_BYTES = 32 << 20  # the memory of the cached commands
-CACHED_CHARACTERS = 10_000  # a longer text is not cached
+CACHED_QUERY_CHARACTERS = 50_000  # the commands of a longer text are not cached
+CACHED_CHARACTERS = 10_000  # the same for a command with casts, and for the short path
 # For one query, the event loop takes at most this many commands and tokens from a worker.
 MAX_COMMANDS = 50_000
 MAX_QUERY_TOKENS = 100_000
@@ -185,7 +186,7 @@ def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
     cache ignores comments. Each `user` has entries of their own, so that no user's text decides how that of another is
     read.
     """
-    if len(text) > CACHED_CHARACTERS:
+    if len(text) > CACHED_QUERY_CHARACTERS:
         return None
     bare = without_comments(text)
     if (same_text := _cache.get((user, bare))) is not None:
@@ -205,7 +206,7 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     keep tokens or placeholders, whose positions would move.
     """
     token_count = sum([2 + len(command.tokens) + len(command.placeholders) for command in commands])
-    if len(text) > CACHED_CHARACTERS or token_count >= SHORT_TOKENS or any(map(_names_savepoint, commands)):
+    if len(text) > CACHED_QUERY_CHARACTERS or token_count >= SHORT_TOKENS or any(map(_names_savepoint, commands)):
         return
     bare = without_comments(text)
     if len(bare) < len(text):

@@ -29,7 +29,7 @@ from nodes.sql.databases import database_def
 from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.past_privileges import Reader
 from nodes.sql.plan import BoundStatement, PlanKind, PreparedRequest
-from nodes.sql.prepare import PlanCache, PlanKey, fitted, has_long_values, key_of, prepare
+from nodes.sql.prepare import WORKER_CACHE_BYTES, PlanCache, PlanKey, fitted, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import StoreError, TooLarge
@@ -59,7 +59,7 @@ class _WorkerState:
         self.database_name = ""  # without its suffix; "" stands for any free one
         self.catalogs = Catalogs()
         self._open: dict[tuple[str, str], EmbeddedDatabase] = {}  # by name and suffix, the least recently used first
-        self.plans = PlanCache()
+        self.plans = PlanCache(WORKER_CACHE_BYTES)
         self._planned_for: tuple[Evaluator, int, int] | None = None  # the store, `catalog_ts` and version of `plans`
 
     @contextmanager
@@ -177,7 +177,7 @@ class _WorkerState:
         # Past entries keep their versions when their privileges change, so plans for them need the catalog's version.
         source = evaluator, catalog_ts, catalog.entries.version if catalog_ts else layer.version
         if self._planned_for != source:
-            self.plans = PlanCache()
+            self.plans = PlanCache(WORKER_CACHE_BYTES)
             self._planned_for = source
         if database.revision is not catalog.revision:
             with self.maintenance():

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from msgspec import msgpack
 from msgspec.structs import replace
 
 from nodes.lru import LruCache
@@ -19,6 +18,7 @@ from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherPlan, Plan, PlanKind, PreparedRequest, Template
+from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import ParameterStyle, style_of
@@ -33,7 +33,8 @@ RESERVED_PREFIX = "txstore_"
 contents. Everybody may read them, except PRIVATE_TABLES and those with SYSTEM_PREFIX."""
 
 LONG_BYTES = 2 << 20  # see `has_long_values`
-CACHED_BYTES = 32 << 20
+NODE_CACHE_BYTES = 192 << 20
+WORKER_CACHE_BYTES = 8 << 20  # a worker needs its plans only for what the node cannot bind
 SHAPE_BYTES = 600  # the memory of a `_Shape`, and that for each of its literals
 LITERAL_BYTES = 40
 # A template costs a second typed tree. After TEMPLATE_ATTEMPTS texts of one shape in a row have found no template, only
@@ -130,22 +131,27 @@ class _Shape:
 class PlanCache:
     """Keeps plans while the entries that they rely on are unchanged, and evicts the least recently used."""
 
-    def __init__(self, max_bytes: int = CACHED_BYTES, is_short_lived: bool = False) -> None:
+    def __init__(self, max_bytes: int = NODE_CACHE_BYTES, is_short_lived: bool = False) -> None:
         """Limits the memory of the plans. That of a transaction with schema changes `is_short_lived`."""
         self._is_short_lived = is_short_lived
-        self._plans: LruCache[PlanKey, Binder] = LruCache(max_bytes)
+        self._max_bytes = max_bytes
+        self._plans: LruCache[PlanKey, tuple[Binder, PlanMemory]] = LruCache(max_bytes)
+        self._parts = SharedParts()
         self._shapes: LruCache[int, _Shape] = LruCache(max_bytes // 32)
         self.misses = 0  # counts the plans that had to be made, for the metrics
 
     def count(self) -> int:
         return len(self._plans)
 
+    def used_bytes(self) -> int:
+        return self._plans.used_bytes + self._parts.size + self._shapes.used_bytes
+
     def get(self, key: PlanKey, catalog: CatalogLookup) -> Binder | None:
         """Returns the plan under this key, or None if there is none or the catalog has made it stale."""
-        binder = self._plans.get(key)
-        if binder is None or (binder.valid_version != catalog.version and not _is_valid(binder, catalog)):
+        cached = self._plans.get(key)
+        if cached is None or (cached[0].valid_version != catalog.version and not _is_valid(cached[0], catalog)):
             return None
-        return binder
+        return cached[0]
 
     def find(self, statement: Statement, catalog: CatalogLookup) -> tuple[Statement, Binder] | None:
         """Returns the statement and its own plan. Or else it returns the statement with its literals as further
@@ -188,12 +194,22 @@ class PlanCache:
             split = SplitText(key[0])
             self._shape_of(split).template = plan.template
             key = _template_key(statement, split, plan.template)
-        if (cached := self._plans.get(key)) is not None and cached.plan == plan:
-            return cached  # a worker has only bound it
-        binder = Binder(plan)
+        if (cached := self._plans.get(key)) is not None and cached[0].plan == plan:
+            return cached[0]  # a worker has only bound it
         self.misses += 1
-        if plan.is_reusable:
-            self._plans.put(key, binder, len(key[0]) + len(msgpack.encode(plan)))
+        if (replaced := self._plans.pop(key)) is not None:
+            self._parts.release(replaced[1])
+        if not plan.is_reusable:
+            return Binder(plan)
+        memory = self._parts.share(plan)
+        size = memory.size + size_of(key)
+        while len(self._plans) and self.used_bytes() + size > self._max_bytes:
+            self._parts.release(self._plans.pop_oldest()[1])
+        binder = Binder(plan)
+        if self.used_bytes() + size > self._max_bytes:
+            self._parts.release(memory)
+        else:
+            self._plans.put(key, (binder, memory), size)
         return binder
 
     def _shape_of(self, split: SplitText) -> _Shape:

@@ -16,7 +16,7 @@ from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, EntryKind, TableDef, TableOrigin
 from txstore.errors import TooLarge
 
-CACHED_BYTES = 256 << 10
+CACHED_BYTES = 1 << 20
 
 
 class PrivateCatalog:

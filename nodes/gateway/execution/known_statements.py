@@ -27,6 +27,7 @@ from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS,
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task
+from nodes.lru import LruCache
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally
@@ -43,8 +44,12 @@ from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
 from txstore.protocol.requests import Isolation, Statement, StatementContext, TxnState, Value
 
-MAX_KNOWN = 1_000
+KNOWN_BYTES = 64 << 20
+# These estimate the memory of a known statement with its plan, which may outlast its place in the cache of plans.
+STATEMENT_BYTES = 4_000
+BYTES_PER_CHARACTER = 8
 BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
+MAX_BEGINNINGS = 1_000
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
 
 
@@ -123,7 +128,7 @@ class KnownStatements:
         self._catalog_version = -1
         self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
         self._read_beginnings: set[str] = set()  # the same for the reads alone
-        self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
+        self._known: LruCache[object, KnownStatement] = LruCache(KNOWN_BYTES)  # by scope, and by the text or its shape
 
     def find(
         self,
@@ -175,9 +180,9 @@ class KnownStatements:
         bound by the positions of their literals, so both must have the same ones.
         """
         catalog = self._gateway.catalog
-        if self._catalog_version != catalog.version or len(self._known) > MAX_KNOWN:
+        if self._catalog_version != catalog.version or len(self._beginnings) > MAX_BEGINNINGS:
             self._catalog_version = catalog.version
-            self._known.clear()
+            self._known = LruCache(KNOWN_BYTES)
             self._beginnings.clear()
             self._read_beginnings.clear()
         sql = without_comments(sql)
@@ -200,7 +205,8 @@ class KnownStatements:
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
         key = sql if binder.plan.template is None else _shape_of(text)
-        self._known[scope, key] = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
+        known = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
+        self._known.put((scope, key), known, STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql))
 
     def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
         """Returns the statement's plan, and that plan bound.

@@ -147,7 +147,10 @@ CASES = [
     ("SELECT id FROM t WHERE (a, id) > (@, @) AND id < 9 ORDER BY 1", "1|2", ""),
     ("SELECT id FROM t WHERE to_tsvector('simple', s) @@ to_tsquery('simple', @)", "'s1'|'s2:*'", ""),
     ("SELECT id FROM t WHERE j -> 'b' = @::jsonb OR j ? 'c'", """'1'|'"x"'""", "'{'"),
-    ("SELECT id FROM t WHERE id = 99 AND md5(s) = md5((1 / @)::text)", "1", "0"),
+    ("SELECT md5(s), 10 / @ AS part FROM t WHERE id = 99", "1|2|0", ""),
+    ("SELECT id FROM t WHERE id = 1 AND to_tsvector(coalesce(@, '')) @@ to_tsquery(s)", "'s1'|'s2 s3'", ""),
+    ("INSERT INTO visits (s, tags) VALUES (@, '{a}'::varchar(3)[]) RETURNING tags::text", "'a'|'b'", ""),
+    ("SELECT * FROM coalesce(@, 2) AS c", "1|3", ""),
     ("SELECT (SELECT max(rank) FROM jobs WHERE t_id = t.id) > @ FROM t WHERE id = 3", "1|5", ""),
     (
         "UPDATE t SET s = (CASE WHEN id = @ THEN 'a@' WHEN id = 1@ THEN 'b' END)::varchar(5) WHERE id IN (@, 1@)",
