@@ -10,7 +10,8 @@ whole filter, except for one equality that gives the key. Then the rows that the
 the later ones would never count. A scan that locks rows, or whose columns have effects, is read whole.
 
 Among rows that tie, PostgreSQL might prefer one that another scan has gathered, and whose partners are missing. So if a
-LIMIT passes rows on to a join, it needs an order without ties, or the only rows of its table.
+LIMIT passes rows on to a join, it needs an order without ties, or the only rows of its table. A statement that runs
+page by page needs such an order too, because each page reads the scan again, perhaps in another way.
 
 nodes/gateway/execution/match_reads.py reads these rows.
 """
@@ -78,7 +79,8 @@ class _Finder:
         has_ties = not {key.column for key in order} >= set(plan.tables[table].table.primary_key)
         is_shared = table in plan.written or sum([scan.table == table for scan in plan.scans]) > 1
         is_joined = any(equal.source and equal.source[0] == number for scan in plan.scans for equal in scan.equal)
-        if len(sorts) < 2 and not (has_ties and is_shared and (is_joined or plan.unions)):
+        has_pages = plan.paged_scan >= 0 or plan.stream is not None
+        if len(sorts) < 2 and not (has_ties and (has_pages or (is_shared and is_joined))):
             self._add(number, None, order, limit, is_full_order)
 
     def on_groups(self, node: Node) -> None:

@@ -24,6 +24,7 @@ from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
 
 MAX_KEYS = 5_000  # a search that finds more rows on one shard is given up
+MIN_TABLE_ROWS = 100  # a smaller table is scanned
 ROUND_COST = 30  # of waiting for one more read
 SEARCH_BYTES = 100  # each search adds this to the `size` of a `ChooseUnions`
 WALK_RISK = 3  # a walk along an order counts this many times, because it reads all rows if too few match
@@ -67,21 +68,25 @@ class ChooseUnions(msgspec.Struct, array_like=True, tag="choose unions"):
 
     def _offer(self, union: UnionFilter) -> tuple[float, list[KeySearch]]:
         """Returns how much the union saves, and the cheapest search of each branch."""
-        rivals = [self._estimate(search) for search in union.rivals]
-        to_beat = min([rival.cost for rival in rivals])
+        statistics = self.statistics[self.plan.scans[union.scan].table]
+        if costs.is_known(statistics) and statistics.rows < MIN_TABLE_ROWS:
+            return 0.0, []
+        alone = self._estimate(union.rivals[0])
         searches = []
         cost = 0.0
         found = 0.0
         for branch in union.branches:
-            if cost + ROUND_COST >= to_beat:
+            if cost + ROUND_COST >= alone.cost or found > MAX_KEYS:
                 return 0.0, []
             estimate, search = min([(self._estimate(each), each) for each in branch], key=lambda pair: pair[0])
             searches.append(search)
             cost += estimate.cost
             found += estimate.rows
-        if found > MAX_KEYS:
+        if cost + ROUND_COST >= alone.cost or found > MAX_KEYS:
             return 0.0, []
-        return min(to_beat, self._walk_cost(union.scan, rivals[0].rows / max(found, 1.0))) - cost - ROUND_COST, searches
+        joins = [self._estimate(search).cost for search in union.rivals[1:]]
+        to_beat = min(alone.cost, self._walk_cost(union.scan, alone.rows / max(found, 1.0)), *joins)
+        return to_beat - cost - ROUND_COST, searches
 
     def _estimate(self, search: KeySearch) -> _Estimate:
         """Estimates the search together with the lookup of its keys."""

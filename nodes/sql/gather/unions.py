@@ -53,6 +53,7 @@ MAX_UNIONS = 4
 MAX_BRANCHES = 40
 MAX_SEARCHES = 4  # for one branch
 MAX_STEPS = 4  # of one search
+MAX_CALLS = 100  # in one condition, which also bounds its depth
 
 _COMPARISONS = ("=", "<", "<=", ">", ">=")
 _STRICT_OPERATORS = (*_COMPARISONS, "<>", "~~", "~~*", "@>", "&&", "@@")
@@ -112,7 +113,7 @@ class _NodeUnions:
                 self._target = target
                 if not self._is_found_by_key(target) and (branches := self._branches([condition])):
                     rivals = self._searches([self._steps_to(self._plan.scans[target], {target})])
-                    unions.append(UnionFilter(target, branches, rivals))
+                    unions.append(UnionFilter(target, branches, rivals[:MAX_SEARCHES]))
         return unions
 
     def _needs_union(self, condition: Node) -> bool:
@@ -246,7 +247,10 @@ class _NodeUnions:
 
     def _moved_to(self, number: int, part: Node) -> Node | None:
         """Returns a condition of the node as one of this scan, or None if it concerns other scans or may fail."""
-        variables = [node for node in tree.walk(part) if node[""] == "VAR"]
+        nodes = list(tree.walk(part))
+        variables = [node for node in nodes if node[""] == "VAR"]
+        if sum(["args" in node or "arg" in node for node in nodes]) > MAX_CALLS:
+            return None
         origins = [origin for variable in variables if (origin := self._column(self._node, variable))]
         if not variables or len(origins) < len(variables) or any(origin.scan != number for origin in origins):
             return None
