@@ -17,7 +17,11 @@ KEYS = ("c1", "c1", "c1", "c1, c2")
 INDEXES = ("(c2)", "(c3)", "(c4)", "(c5)", "(c2, c3)", "(c3, c4)", "(c4, c1)", "(c3) WHERE c4 IS NULL")
 FORMS = ("{}::text", "{}::text", "{}::text", "'0' || abs({})", "' ' || {}")  # each can be cast to a number
 # With these, unions and reads of first rows seem cheaper than any other way.
-EAGER_LIMITS = ("nodes.sql.gather.union_choice:ROUND_COST=-5000", "nodes.sql.gather.union_choice:MIN_TABLE_ROWS=0", "nodes.sql.gather.match_plans:MIN_SAVED_ROWS=-1000")
+EAGER_LIMITS = (
+    "nodes.sql.gather.union_choice:ROUND_COST=-5000",
+    "nodes.sql.gather.union_choice:MIN_TABLE_ROWS=0",
+    "nodes.sql.gather.match_plans:MIN_SAVED_ROWS=-1000",
+)
 
 
 class SearchGenerator(QueryGenerator):
