@@ -155,7 +155,7 @@ def _index_plan(
     window = _window(context, table, choice, row_filter, has_one_range=len(filters) == 1)
     limit = max_entries + 1 if window is None else window.limit  # one more entry shows that there are too many
     keys = access_paths.encoded_prefixes(path, choice.prefixes)
-    parts = together([read(context, index, keys, replace(each, limit=limit), window) for each in filters])
+    parts = together([read(context, index, keys, replace(part, limit=limit), window) for part in filters])
     plan = ReadPlan(context, table, parts, f"by index {index.local_name}", index, limit=limit, window=window)
     plan.gives_up = window is None
     plan.projection = row_filter.projection
