@@ -33,9 +33,11 @@ async def with_unions(reads: ShardReads, context: ReadContext, gathered: GatherS
     for number, searches in chosen.items():
         scans = list(narrowed.scans)
         table = plan.tables[scans[number].table].table
-        found = await _try_searches(reads, replace(context, max_rows=union_choice.MAX_KEYS), gathered, table, searches)
-        if found is not None:
-            equal = await reads.compute(UniteKeys(table, found))
+        results = await _try_searches(
+            reads, replace(context, max_rows=union_choice.MAX_KEYS), gathered, table, searches
+        )
+        if results is not None:
+            equal = await reads.compute(UniteKeys(table, results))
             scans[number] = replace(scans[number], equal=scans[number].equal + equal)
             narrowed = replace(_without_operators(plan), scans=scans)
     return narrowed
@@ -69,28 +71,28 @@ async def _search(
     reads: ShardReads, context: ReadContext, gathered: GatherStatement, table: TableDef, searches: list[KeySearch]
 ) -> list[FoundKeys] | None:
     """Runs the searches for keys of the table side by side. Returns None if an index has too many entries."""
-    found = [FoundKeys(table, [], []) for _ in searches]
+    results = [FoundKeys(table, [], []) for _ in searches]
     for step in range(max([len(search.scans) for search in searches])):
         numbers = [number for number, search in enumerate(searches) if step < len(search.scans)]
         plans = []
         for number in numbers:
             search = searches[number]
             read = _read_of(reads, context, gathered, search, step)
-            read.sources = {step - 1: (found[number].stored, found[number].packed)} if step else {}
+            read.sources = {step - 1: (results[number].stored, results[number].packed)} if step else {}
             read_plan: ReadPlan = await reads.compute(read)
             read_plan.fallback = None
-            found[number] = FoundKeys(read_plan.table, [], search.columns)
+            results[number] = FoundKeys(read_plan.table, [], search.columns)
             # The entries have the keys, and the scan itself applies the other conditions.
             is_last = step == len(search.scans) - 1 and tuple(search.columns) == read_plan.table.primary_key
             if is_last and (index := read_plan.index) is not None:
                 read_plan.is_index_only = True
-                found[number] = FoundKeys(index, [], list(range(len(index.primary_key), len(index.columns))))
+                results[number] = FoundKeys(index, [], list(range(len(index.primary_key), len(index.columns))))
             plans.append(read_plan)
         for number, fetched in zip(numbers, await reads.fetch(plans), strict=True):
             if fetched.is_truncated:
                 return None
-            found[number].packed = fetched.packed
-    return found
+            results[number].packed = fetched.packed
+    return results
 
 
 def _read_of(

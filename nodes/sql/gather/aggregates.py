@@ -57,7 +57,7 @@ class AggregateEntries(msgspec.Struct, array_like=True, tag="aggregate entries")
             return None
         statistics = read.statistics if costs.is_known(read.statistics) else UNKNOWN
         paths = access_paths.candidates(read.stored, row_filter)[1:]
-        for path in [each for each in paths if each.is_exact and each.is_usable(row_filter)]:
+        for path in [candidate for candidate in paths if candidate.is_exact and candidate.is_usable(row_filter)]:
             index = path.index
             assert index is not None, "only the first path has none"
             prefixes = path.prefixes(row_filter)

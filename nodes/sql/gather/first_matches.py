@@ -88,13 +88,13 @@ class _Finder:
         if number < 0 or node.get("groupingSets"):
             return
         used = list(tree.walk([node["targetlist"], node["qual"]]))
-        calls = [each for each in used if each[""] == "AGGREF"]
+        calls = [item for item in used if item[""] == "AGGREF"]
         if node["numCols"] == "0" and node[""] == "AGG":
             keys = [self._collector.extreme_key(node, call) for call in calls]
             if keys and keys[0] is not None and all(key == keys[0] for key in keys):
                 self._add(number, None, [keys[0]], _ONE_ROW)
         elif node["numCols"] == "1" and not calls:
-            variables = [each for each in used if each[""] == "VAR"]
+            variables = [item for item in used if item[""] == "VAR"]
             origins = {self._lineage.origin(node, variable) for variable in variables}
             grouped = node.get("grpColIdx") or node["uniqColIdx"]
             if len(origins) == 1 and all([variable["varattno"]] == grouped for variable in variables):
@@ -106,12 +106,12 @@ class _Finder:
         side = _TESTED_SIDES[node["jointype"]]
         number = self._scan_below(node[SIDES[side]])
         parts = join_conditions(node)
-        used = [each for each in tree.walk([parts, node["qual"], node["targetlist"]]) if each.get("varno") == side]
+        used = [item for item in tree.walk([parts, node["qual"], node["targetlist"]]) if item.get("varno") == side]
         if number < 0 or len(used) > 1:
             return
         if not used:
             self._add(number, None, [], _ONE_ROW)
-        for part in [each for each in parts if each[""] == "OPEXPR" and self._lineage.is_equality(each)]:
+        for part in [clause for clause in parts if clause[""] == "OPEXPR" and self._lineage.is_equality(clause)]:
             for operand in map(strip_relabel, part["args"]):
                 if operand.get("varno") == side and (origin := self._lineage.origin(node, operand)) is not None:
                     self._add(number, origin.column, [], _ONE_ROW)

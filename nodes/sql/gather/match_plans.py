@@ -40,8 +40,8 @@ class PlanMatches(msgspec.Struct, array_like=True, tag="plan matches"):
 
     @property
     def size(self) -> int:
-        found = [piece for _, packed in self.unfinished for piece in packed]
-        return self.read.size + rows.cost(found) + KEY_BYTES * len(self.unfinished)
+        pieces = [piece for _, packed in self.unfinished for piece in packed]
+        return self.read.size + rows.cost(pieces) + KEY_BYTES * len(self.unfinished)
 
     @property
     def _first(self) -> FirstMatches:
@@ -115,8 +115,8 @@ class PlanMatches(msgspec.Struct, array_like=True, tag="plan matches"):
         """Returns how many of the rows have the key. An index on other columns also finds those of other keys."""
         table = self.read.stored.table
         column = self._first.column
-        found = rows.unpack(table, packed)
+        unpacked = rows.unpack(table, packed)
         if column < 0:
-            return len(found)
+            return len(unpacked)
         type = table.columns[column].type
-        return [types.comparable(type, row[column]) for row in found].count(types.comparable(type, key))
+        return [types.comparable(type, row[column]) for row in unpacked].count(types.comparable(type, key))

@@ -495,7 +495,7 @@ class ScanCollector:
         if node[""] == "SORT":
             scan, order = self.order_of(node)
             is_driver = scan in self.drivers(node["lefttree"], with_groups)
-            scans = [scan] if is_driver and all(self.lineage.groups_by_key(each, scan) for each in groupings) else []
+            scans = [scan] if is_driver and all(self.lineage.groups_by_key(above, scan) for above in groupings) else []
             return scans, order, len(order) == int(node["numCols"])
         # Without a SORT node, the order may still come from another node. `ressortgroupref` is not 0 for a column that
         # ORDER BY or GROUP BY names.

@@ -18,7 +18,7 @@ def cover_self_joins(plan: GatherPlan, collector: ScanCollector) -> None:
     """Adds the scans that need not be read to the collector's `covered`."""
     covered = collector.covered
     # The tables of subqueries come last in the range table. They go first, because an ORDER BY names the others.
-    for number in sorted(range(len(plan.scans)), key=lambda each: -int(collector.nodes[each]["scanrelid"])):
+    for number in sorted(range(len(plan.scans)), key=lambda position: -int(collector.nodes[position]["scanrelid"])):
         scan = plan.scans[number]
         if scan.writes or scan.has_row_mark or scan.first_by is not None:
             continue

@@ -43,16 +43,16 @@ def _equalities_of(given: list[list[EqualityFilter]], start: tuple[int, int], av
     """Returns the equalities of the column `start`, of the columns from which these take their values, and so on. It
     does not go through the scan `avoided`.
     """
-    found = []
+    equalities = []
     columns = [start]
     for scan, column in columns:  # the list grows
         for equal in [equality for equality in given[scan] if equality.column == column and not equality.is_cast]:
             if equal.source is None:
-                found.append(equal)
+                equalities.append(equal)
             elif equal.source[0] != avoided and equal.source not in columns:
-                found.append(equal)
+                equalities.append(equal)
                 columns.append(equal.source)
-    return found
+    return equalities
 
 
 def _leading_columns(plan: GatherPlan, table: int) -> set[int]:

@@ -31,6 +31,8 @@ WALK_RISK = 3  # a walk along an order counts this many times, because it reads 
 
 
 class _Estimate(NamedTuple):
+    """Holds the cost of a search, and the number of keys that it finds."""
+
     cost: float
     rows: float
 
@@ -74,31 +76,31 @@ class ChooseUnions(msgspec.Struct, array_like=True, tag="choose unions"):
         alone = self._estimate(union.rivals[0])
         searches = []
         cost = 0.0
-        found = 0.0
+        key_count = 0.0
         for branch in union.branches:
-            if cost + ROUND_COST >= alone.cost or found > MAX_KEYS:
+            if cost + ROUND_COST >= alone.cost or key_count > MAX_KEYS:
                 return 0.0, []
-            estimate, search = min([(self._estimate(each), each) for each in branch], key=lambda pair: pair[0])
+            estimate, search = min([(self._estimate(option), option) for option in branch], key=lambda pair: pair[0])
             searches.append(search)
             cost += estimate.cost
-            found += estimate.rows
-        if cost + ROUND_COST >= alone.cost or found > MAX_KEYS:
+            key_count += estimate.rows
+        if cost + ROUND_COST >= alone.cost or key_count > MAX_KEYS:
             return 0.0, []
         joins = [self._estimate(search).cost for search in union.rivals[1:]]
-        to_beat = min(alone.cost, self._walk_cost(union.scan, alone.rows / max(found, 1.0)), *joins)
+        to_beat = min(alone.cost, self._walk_cost(union.scan, alone.rows / max(key_count, 1.0)), *joins)
         return to_beat - cost - ROUND_COST, searches
 
     def _estimate(self, search: KeySearch) -> _Estimate:
         """Estimates the search together with the lookup of its keys."""
         cost = 0.0
-        found = 1.0
+        row_count = 1.0
         for scan in search.scans:
             choice = costs.choose(self.plan.tables[scan.table], self._filter(scan), self.statistics[scan.table])[0]
             joined = [equal.compared for equal in scan.equal if equal.source is not None]
             is_searched_by_key = any(compared in choice.path.keys[: choice.path.depth] for compared in joined)
-            cost += choice.cost * (found if is_searched_by_key else 1.0) + (ROUND_COST if joined else 0)
-            found *= choice.matches
-        return _Estimate(cost + found, found)
+            cost += choice.cost * (row_count if is_searched_by_key else 1.0) + (ROUND_COST if joined else 0)
+            row_count *= choice.matches
+        return _Estimate(cost + row_count, row_count)
 
     def _walk_cost(self, number: int, rows_per_match: float) -> float:
         """Returns the cost of reading the scan's first rows until a LIMIT is full, which is infinite without one."""
@@ -134,22 +136,22 @@ class FoundKeys(msgspec.Struct, array_like=True):
 
 
 class UniteKeys(msgspec.Struct, array_like=True, tag="unite keys"):
-    """Computes the equalities that restrict a scan of `table` to the keys that the searches have `found`."""
+    """Computes the equalities that restrict a scan of `table` to the keys in the `results` of its searches."""
 
     result_type: ClassVar[Any] = list[EqualityFilter]
 
     table: TableDef
-    found: list[FoundKeys]
+    results: list[FoundKeys]
 
     @property
     def size(self) -> int:
-        return rows.cost([piece for keys in self.found for piece in keys.packed])
+        return rows.cost([piece for keys in self.results for piece in keys.packed])
 
     def run(self, _: object = None) -> list[EqualityFilter]:
         table = self.table
         keys = [
             [row[column] for column in keys.columns]
-            for keys in self.found
+            for keys in self.results
             for row in rows.unpack(keys.stored, keys.packed)
         ]
         return [

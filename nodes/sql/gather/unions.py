@@ -140,9 +140,13 @@ class _NodeUnions:
             }
             for branch in branches
         ]
-        common = [each for each in listed[0] if all(each in other for other in listed) and self._is_indexed(scan, each)]
+        common = [
+            compared
+            for compared in listed[0]
+            if all(compared in other for other in listed) and self._is_indexed(scan, compared)
+        ]
         for compared in common:
-            equalities = [each[compared] for each in listed]
+            equalities = [by_expression[compared] for by_expression in listed]
             computed = ", ".join([equal.computed.current for equal in equalities if equal.computed is not None])
             constants = [value for equal in equalities for value in equal.constants]
             united = replace(equalities[0], constants=constants)
@@ -196,22 +200,26 @@ class _NodeUnions:
     def _branches(self, parts: list[Node]) -> list[list[KeySearch]]:
         """Returns the possible searches for each branch of the conjunction `parts`, or [] if a branch has none."""
         others = [part for part in parts if part.get("boolop") != "or"]
-        for part in [each for each in parts if each.get("boolop") == "or" and len(each["args"]) <= MAX_BRANCHES]:
+        for part in [
+            candidate
+            for candidate in parts
+            if candidate.get("boolop") == "or" and len(candidate["args"]) <= MAX_BRANCHES
+        ]:
             branches = []
             for argument in part["args"]:
-                if not (found := self._branches(conjuncts(argument) + others)):
+                if not (inner := self._branches(conjuncts(argument) + others)):
                     break
-                branches += found
+                branches += inner
             else:
                 if len(branches) <= MAX_BRANCHES:
                     return branches
         searches = self._searches([self._filtered(number, others) for number in sorted(self._scans)])
         for column, sources in [equality for part in others for equality in self._equalities(part)]:
-            found = [self._searches([self._following(source, column)]) for source in sources]
-            if len(found) == 1:
-                searches += found[0]
-            elif all(found) and not searches and len(found) <= MAX_BRANCHES:
-                return found
+            by_source = [self._searches([self._following(source, column)]) for source in sources]
+            if len(by_source) == 1:
+                searches += by_source[0]
+            elif all(by_source) and not searches and len(by_source) <= MAX_BRANCHES:
+                return by_source
         return [searches[:MAX_SEARCHES]] if searches else []
 
     def _filtered(self, number: int, parts: list[Node]) -> list[Steps]:
@@ -231,9 +239,10 @@ class _NodeUnions:
         """Returns whether a key or an index serves more of this scan's own filter than of the target's."""
         paths = [
             access_paths.candidates(
-                self._plan.tables[each.table], shape_of(each, [equal for equal in each.equal if not equal.source], None)
+                self._plan.tables[version.table],
+                shape_of(version, [equal for equal in version.equal if not equal.source], None),
             )
-            for each in (scan, self._copy(self._target, []))
+            for version in (scan, self._copy(self._target, []))
         ]
         reached, before = [
             {(path.index and path.index.id, path.depth, path.is_bounded) for path in some} for some in paths
@@ -368,7 +377,7 @@ class _NodeUnions:
         """Returns the searches for these ways to the target. A last step that would look up whole keys is left out."""
         key = list(self._lineage.tables[self._target].primary_key)
         searches = []
-        for steps in [each for some in ways for each in some]:
+        for steps in [way for some in ways for way in some]:
             links = [
                 equal.source
                 for equal in steps[-1].equal

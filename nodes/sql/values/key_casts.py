@@ -31,11 +31,11 @@ def converted(values: Sequence[Value], target: str) -> list[Value]:
     """Returns the values as those of the type `target`, without NULL and without those that no such value has."""
     if types.family(target) == TEXT:
         return [str(value) for value in values if value is not None]
-    found: list[Value] = []
+    keys: list[Value] = []
     for text in [value.strip() for value in values if isinstance(value, str)]:
         with suppress(ValueError):
             if target == UUID:
-                found.append(str(uuid.UUID(text)))
+                keys.append(str(uuid.UUID(text)))
             elif -(1 << 63) <= (number := int(_LEADING_ZEROS.sub(r"\1", text), 0)) < 1 << 63:
-                found.append(number)
-    return found
+                keys.append(number)
+    return keys
