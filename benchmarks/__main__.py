@@ -257,7 +257,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
     parser.add_argument("--assert", dest="enforce", action=argparse.BooleanOptionalAction, default=True)
     # The applications and the shapes have commands of their own, in which these are options.
-    parser.set_defaults(commit=None, peer_only=False, checks_rows=True, tours=applications.TOURS, flows="")
+    parser.set_defaults(commit=None, keep=None, peer_only=False, checks_rows=True, tours=applications.TOURS, flows="")
     return parser.parse_args()
 
 

@@ -12,7 +12,6 @@ import re
 import shutil
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
 from functools import partial
@@ -23,7 +22,6 @@ from benchmarks import rows_read, sides
 from benchmarks.applications import dumps, figures, tours
 from benchmarks.applications.counters import StatementCounters
 from benchmarks.applications.figures import FlowFigures
-from benchmarks.shop import role
 from tests.apps.application import Application
 from tests.support.cluster import ROOT
 
@@ -40,6 +38,14 @@ def named(name: str) -> Application:
     return replace(app, pip_options=[*app.pip_options, "--compile"])
 
 
+def prepare(name: str, directory: Path, options: argparse.Namespace) -> None:
+    """Makes all that a measurement would keep."""
+    dump = dumps.prepared(named(name), options.rows, directory)
+    if options.keep:
+        with sides.running(directory, options, dump.name, partial(dumps.load, dump)):
+            pass
+
+
 def measure(name: str, directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Prints the report, and returns `figures.summary`, `rows_within` in percent, and the `flows`.
 
@@ -51,12 +57,9 @@ def measure(name: str, directory: Path, options: argparse.Namespace) -> dict[str
     shutil.rmtree(results, ignore_errors=True)
     results.mkdir(parents=True)
     shutil.copy(dump / "schema.sql", results)
-    with sides.running(directory, options.commit, options.peer_only) as running, ExitStack() as stack:
-        _load(dump, running)
+    with sides.running(directory, options, dump.name, partial(dumps.load, dump)) as running, ExitStack() as stack:
         drivers = [
-            stack.enter_context(
-                tours.driving(app, dump, role.grant_all_tables(dsn), directory / side, results / f"{side}.log")
-            )
+            stack.enter_context(tours.driving(app, dump, dsn, directory / side, results / f"{side}.log"))
             for side, dsn in zip(sides.NAMES, running.dsns, strict=True)
         ]
         flows = [FlowFigures(flow) for flow in drivers[0].flows if re.search(options.flows, flow)]
@@ -74,14 +77,6 @@ def measure(name: str, directory: Path, options: argparse.Namespace) -> dict[str
             print(rows_read.report(checked))
     print(f"The statements and the full lists are in {results}", flush=True)
     return summary | {"flows": [asdict(flow) | {"counts": dict(flow.counts)} for flow in flows]}
-
-
-def _load(dump: Path, running: sides.Sides) -> None:
-    started = time.monotonic()
-    with ThreadPoolExecutor() as pool:
-        list(pool.map(partial(dumps.load, dump), running.dsns))
-    running.analyze()
-    print(f"{dump.name}: loaded in {time.monotonic() - started:.0f} s", flush=True)
 
 
 def _time_tours(

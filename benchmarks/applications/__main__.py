@@ -6,7 +6,6 @@ import argparse
 import sys
 
 from benchmarks import applications, sides
-from benchmarks.applications import dumps
 from benchmarks.applications.shared.touring import MAX_TOURS
 
 
@@ -16,7 +15,7 @@ def main() -> int:
     sides.add_options(parser)
     parser.add_argument("--tours", type=int, choices=range(2, MAX_TOURS), default=applications.TOURS, metavar="N")
     parser.add_argument("--flows", default="", metavar="REGEX", help="run only these flows; many need their log-in")
-    parser.add_argument("--prepare", action="store_true", help="only install the applications and generate their data")
+    parser.add_argument("--prepare", action="store_true", help="only install, generate and, with --keep, load")
     options = parser.parse_args()
     if options.rows < applications.MIN_ROWS:
         parser.error(f"the flows need at least {applications.MIN_ROWS} rows")
@@ -24,7 +23,7 @@ def main() -> int:
     for name in options.names or applications.NAMES:
         with sides.scratch(options.directory) as directory:
             if options.prepare:
-                print(dumps.prepared(applications.named(name), options.rows, directory))
+                applications.prepare(name, directory, options)
             else:
                 failed += applications.measure(name, directory, options)["failed"]
     return int(failed > 0)

@@ -20,7 +20,6 @@ import psycopg
 from benchmarks import rows_read, sides
 from benchmarks.rows_read import RowsRead
 from benchmarks.shapes.statements import ROWS, SCHEMA, SHAPES
-from benchmarks.shop import role
 
 ROWS_PER_ORDER = 5
 MIN_ORDERS = 500
@@ -37,14 +36,10 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     `options` are those of `sides.add_options`. Raises RuntimeError if the answers of the sides differ.
     """
     orders = max(options.rows // ROWS_PER_ORDER, MIN_ORDERS)
-    with sides.running(directory, options.commit, options.peer_only) as running:
-        for dsn in running.dsns:
-            _fill(dsn, orders)
-        running.analyze()
-        dsns = [role.grant_all_tables(dsn) for dsn in running.dsns]
+    with sides.running(directory, options, f"shapes-{orders}", lambda dsn: _fill(dsn, orders)) as running:
         print("\n| shape | txstore, ms | PostgreSQL, ms | ratio |\n|---|---|---|---|")
         medians = {}
-        with _connected(dsns) as connections:
+        with _connected(running.dsns) as connections:
             for name, shape in SHAPES.items():
                 ours, theirs = medians[name] = _median_ms(connections, shape, orders)
                 print(f"| {name} | {ours:.2f} | {theirs:.2f} | {ours / theirs:.1f} |", flush=True)
@@ -53,7 +48,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         print(f"\nThe ratios have a geometric mean of {figures['mean']}, and the worst is {figures['worst']}.")
         if running.up is not None and options.checks_rows:
             running.stop_caching_tables()
-            checked = _check_rows(dsns, orders)
+            checked = _check_rows(running.dsns, orders)
             figures["rows_within"] = rows_read.percent_within(checked)
             print(rows_read.report(checked), flush=True)
     return figures
