@@ -3,19 +3,23 @@
 Whether one is worth having depends on the data. So the statistics count the rows that the statement reads of that
 table, and monitoring/advice/statements.py compares these with the rows that match.
 
-*Invariants*: an index is wanted only if `best_index` prefers it to the primary key and to all existing indexes. Its DDL
-has only printable characters, because a terminal into which it is pasted may obey the others.
+*Invariants*: an index is wanted only if neither the primary key nor an existing index serves its search, and
+`best_index` prefers it to them. Its DDL has only printable characters, because a terminal into which it is pasted may
+obey the others.
 *Left out*: indexes on other expressions than `upper` and `lower` of a column, and searches with LIKE. That may be what
 makes their rows few, and an index on a condition that most rows meet would not help.
 """
 
 from __future__ import annotations
 
+import dataclasses
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from nodes.sql import tree
+from nodes.sql.gather import access_paths
+from nodes.sql.gather.access_paths import AccessPath
 from nodes.sql.gather.reads import RowFilter, best_index, compared_of, index_search
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.outline import generic_filter, usable_equalities
@@ -97,7 +101,33 @@ def _missing_keys(stored: IndexedTable, scan: Scan, equal: list[EqualityFilter],
     if not _may_get_advice(stored.table, scan) or not (keys := _keys(stored.table, equal, row_filter)):
         return []
     index = _index_on(stored.table, keys)
+    # A partial index serves only some values, so the filter gets those that the plan knows.
+    known = [([each.compared], [(value,) for value in each.constants or [None]]) for each in equal]
+    if _is_served(stored, index, dataclasses.replace(row_filter, equal=known)):
+        return []
     return keys if best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) is index else []
+
+
+def _is_served(stored: IndexedTable, wanted: TableDef, row_filter: RowFilter) -> bool:
+    """Returns whether the primary key or an index, even one that is still being built, does what `wanted` would do.
+
+    It must take the same equalities. If `wanted` goes on with an order or a range, it must give the start of that order
+    or take some range.
+    """
+    new = access_paths.index_path(wanted, stored.table, row_filter)
+    assert new is not None, "a wanted index is not partial"
+    paths = [access_paths.index_path(index, stored.table, row_filter) for index in stored.indexes]
+    for path in [access_paths.table_path(stored.table, row_filter), *paths]:
+        if path is None or not path.is_usable(row_filter):
+            continue
+        has_rest = _gives_order(path) if _gives_order(new) else path.is_bounded or not new.is_bounded
+        if path.is_unique or (has_rest and path.served.issuperset(new.keys[: new.depth])):
+            return True
+    return False
+
+
+def _gives_order(path: AccessPath) -> bool:
+    return bool(path.order) and path.is_ordered
 
 
 def _summarizes(query: Node) -> bool:
@@ -122,6 +152,9 @@ def _keys(table: TableDef, equal: list[EqualityFilter], row_filter: RowFilter) -
     fixed = [possible[equality.compared] for equality in joined_first if equality.compared in possible]
     ranged = [possible[compared] for compared, _, _ in row_filter.ranges if compared in possible]
     ordered = [_Key(sort_key.column, compared_of(table, sort_key.column)) for sort_key in row_filter.order]
+    # The entries of equal keys are in the order of the primary key anyway.
+    if tuple([key.position for key in ordered[-len(table.primary_key) :]]) == table.primary_key:
+        ordered = ordered[: -len(table.primary_key)]
     # Along an order, the search for the few rows in a range of another column could take longer than a scan.
     if ordered and (fixed or not ranged or ordered[0] in ranged):
         following = ordered
