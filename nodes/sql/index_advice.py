@@ -102,7 +102,7 @@ def _missing_keys(stored: IndexedTable, scan: Scan, equal: list[EqualityFilter],
         return []
     index = _index_on(stored.table, keys)
     # A partial index serves only some values, so the filter gets those that the plan knows.
-    known = [([each.compared], [(value,) for value in each.constants or [None]]) for each in equal]
+    known = [([equality.compared], [(value,) for value in equality.constants or [None]]) for equality in equal]
     if _is_served(stored, index, dataclasses.replace(row_filter, equal=known)):
         return []
     return keys if best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) is index else []
