@@ -52,7 +52,9 @@ def _take_over(remaining: Scan, scan: Scan) -> None:
     remaining.conjuncts = list(dict.fromkeys(remaining.conjuncts + scan.conjuncts))
     remaining.restated = remaining.restated + scan.restated
     remaining.ranges = remaining.ranges + scan.ranges
-    remaining.patterns = remaining.patterns + scan.patterns
+    # The engine searches an index by only one pair of bounds, which might be the wider one.
+    bounded = {pattern.compared for pattern in remaining.patterns}
+    remaining.patterns = remaining.patterns + [pattern for pattern in scan.patterns if pattern.compared not in bounded]
     remaining.has_like = remaining.has_like or scan.has_like
     remaining.is_complete = remaining.is_complete and scan.is_complete
 
