@@ -185,6 +185,50 @@ class FirstMatches(msgspec.Struct, array_like=True):
     limit: ShardSql
 
 
+class TokenOperator(StrEnum):
+    """Says how a `TokenCondition` combines its parts, or how the value of its key relates to its operand."""
+
+    AND = "and"
+    OR = "or"
+    CONTAINS = "contains"  # these three compare the elements of arrays
+    OVERLAPS = "overlaps"
+    WITHIN = "within"
+    CONTAINS_JSON = "contains json"
+    HAS_ANY_KEY = "has any key"
+    HAS_ALL_KEYS = "has all keys"
+    MATCHES = "matches"  # a TSQUERY
+    LIKE = "like"
+    ILIKE = "ilike"
+    SIMILAR = "similar"
+    WORD_SIMILAR = "word similar"
+    STRICT_WORD_SIMILAR = "strict word similar"
+
+
+class TokenCondition(msgspec.Struct, array_like=True):
+    """Combines its `parts`, or else tests the `key` of an inverted `index`, a position in `IndexedTable.indexes`.
+
+    `operand` is a column of `TokenSearch.sql`. So many `guards` follow it, each a pair of columns that must be equal.
+    """
+
+    operator: TokenOperator
+    parts: list[TokenCondition]
+    index: int = 0
+    key: int = 0
+    operand: int = 0
+    guards: int = 0
+
+
+class TokenSearch(msgspec.Struct, array_like=True):
+    """Holds a `condition` that the rows of a scan satisfy (gather/token_conditions.py).
+
+    PostgreSQL computes its operands by `sql`, which takes the statement's `parameters` at these positions.
+    """
+
+    condition: TokenCondition
+    sql: str
+    parameters: list[int]
+
+
 class Scan(msgspec.Struct, array_like=True):
     """Describes the rows that one scan of PostgreSQL's plan needs from the table `GatherPlan.tables[table]`.
 
@@ -209,6 +253,7 @@ class Scan(msgspec.Struct, array_like=True):
     patterns: list[RangeFilter] = []  # the conditions `compared LIKE computed`, whose fixed start bounds an index
     restated: list[str] = []  # the `conjuncts` that say no more than one of `equal` or `ranges`
     is_complete: bool = False  # the `conjuncts` are PostgreSQL's whole filter
+    tokens: TokenSearch | None = None  # inverted indexes may narrow it
     first_matches: FirstMatches | None = None
 
 

@@ -138,12 +138,32 @@ class CheckDef(msgspec.Struct, array_like=True, frozen=True):
     expression: str
 
 
+class TokenKind(StrEnum):
+    """Says what the tokens of one key of an inverted index are (gather/tokens.py). The values are stored."""
+
+    NONE = "none"  # no search can use the key
+    SCALAR = "scalar"  # the value itself, as with btree_gin
+    ARRAY = "array"
+    JSON = "json"
+    HSTORE = "hstore"
+    LEXEMES = "lexemes"
+    TRIGRAMS = "trigrams"
+
+
+class KeyTokens(msgspec.Struct, array_like=True, frozen=True):
+    """Says that an inverted index holds this `kind` of tokens of the expression `indexed`, as CREATE INDEX has it."""
+
+    kind: TokenKind
+    indexed: str
+
+
 class IndexKey(msgspec.Struct, array_like=True, frozen=True):
     """Describes one key of an index.
 
     PostgreSQL computes the key from a row by `expression`, as a value of `type`. `compared` is the engine's SQL by
     which a search compares it, or "" if searches cannot use it. `column` is its position in the table, or -1 if it is
-    not a plain column. With a `folding`, the index holds the folded value (values/collations.py).
+    not a plain column. With a `folding`, the index holds the folded value (values/collations.py). An inverted index
+    holds the `tokens` that it finds in the text of the value.
     """
 
     expression: str
@@ -151,6 +171,7 @@ class IndexKey(msgspec.Struct, array_like=True, frozen=True):
     compared: str = ""
     column: int = -1
     folding: str = ""
+    tokens: KeyTokens | None = None
 
 
 class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
@@ -159,7 +180,8 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     `columns` are the positions of all columns that it depends on. A partial index has PostgreSQL's `condition`, whose
     conjuncts in the engine's dialect are `conjuncts`. Unless it `is_lossless`, different values may have the same key,
     such as a hash. An exclusion constraint is a unique index over its equality columns that is not lossless: only rows
-    with the same key can conflict, and PostgreSQL decides whether they do.
+    with the same key can conflict, and PostgreSQL decides whether they do. An inverted index has no keys that
+    could be lost or compared, only tokens.
     """
 
     keys: tuple[IndexKey, ...] = ()
@@ -424,6 +446,13 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def is_stored_index(self) -> bool:
         """Returns whether this is an index with rows of its own. The index of the key that orders a table has none."""
         return isinstance(self.detail, IndexDef) and bool(self.detail.keys)
+
+    @property
+    def is_inverted(self) -> bool:
+        """Returns whether this is an index whose entries hold tokens. It asks the columns, because the staged index of
+        a copy has no `detail`.
+        """
+        return self.columns[-1].name == "tokens" and self.kind == EntryKind.INDEX
 
     @property
     def calls_routine(self) -> bool:

@@ -89,7 +89,7 @@ class RowConverter:
             return _sequence_texts(sequences.from_row(row[1:]))
         if self._entry.kind == EntryKind.INDEX:
             # An index entry becomes the key of the indexed row, followed by its own encoded keys (gather/indexes.py).
-            parts = row[: len(self._entry.primary_key) - 1]
+            parts = indexes.parts_of(self._entry, row)
             return [identity(list(indexes.row_key(self._entry, row))).hex(), *[part.hex() for part in parts]]
         return [None if value is None else write(value) for write, value in zip(self._printers, row, strict=True)]
 

@@ -34,6 +34,7 @@ from nodes.postgres.execution import evaluation
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.execution.moving import ClearRows, DescribeRemoved, MoveRows
+from nodes.postgres.execution.operands import BuildTokenQueries
 from nodes.postgres.execution.restoring import RestoreRows
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.postgres.execution.undoing import FindRivals, JudgeRows, UndoRows
@@ -50,6 +51,7 @@ from nodes.sql.gather.steps import (
     EstimateScans,
     IndexLookup,
     InsertRows,
+    LimitCandidates,
     NewRows,
     PlanRead,
     RereadRows,
@@ -139,6 +141,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
         | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics
+        | BuildTokenQueries | LimitCandidates
     )  # fmt: skip
 
 

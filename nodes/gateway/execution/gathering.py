@@ -39,6 +39,7 @@ from nodes.core.limits import is_overflow
 from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.authorization.cursors import seal, unseal
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.candidates import CandidateFinder
 from nodes.gateway.execution.effects import earlier_effects, record_effects
 from nodes.gateway.execution.inline_plans import run_inline_plan
 from nodes.gateway.execution.match_reads import first_matches
@@ -126,6 +127,7 @@ class GatherExecutor:
         self._first_rows: FirstRows | None = None  # of the scan that gives the order for a LIMIT
         self._row_marks: dict[int, list[Scan]] = {}  # the scans of a snapshot whose rows need locks, by table
         self._locked: dict[int, PackedRows] = {}  # what `_lock_marked` has locked last
+        self._candidates = CandidateFinder(reads, gathered, catalog_ts)
         self._note_row_marks()
 
     async def run(self) -> msgspec.Raw:
@@ -389,12 +391,15 @@ class GatherExecutor:
             paged.limit = pages.rows
             paged.after = pages.after
             paged.stored = paged.stored if pages.is_first_try else IndexedTable(paged.stored.table)
-        if not next_round.rivals:
-            return planned
         for number in next_round.rivals:
             planned[number].statistics = self._reads.estimator.of(planned[number].stored.table)
+        await self._candidates.narrow(planned, next_round.rivals)
+        if not next_round.rivals:
+            return planned
         scan_costs = await self._reads.compute(EstimateScans({number: planned[number] for number in next_round.rivals}))
-        return {number: planned[number] for number in scan_order.by_cost(plan, next_round, scan_costs)}
+        chosen = {number: planned[number] for number in scan_order.by_cost(plan, next_round, scan_costs)}
+        await self._candidates.narrow(chosen, {})
+        return chosen
 
     async def _fetch_scans(self, plans: list[ReadPlan]) -> list[Fetched]:
         """Returns the rows of the read plans.

@@ -166,7 +166,9 @@ def key_values(table: TableDef, key: bytes) -> list[Value]:
         return []
     types = [table.columns[position].type for position in table.primary_key]
     values = keys.decode(types, key)
-    if isinstance(table.detail, IndexDef):
+    if table.is_inverted:
+        decoded = [to_client(name, value) for name, value in zip(types[:-1], values, strict=False)]  # without the hash
+    elif isinstance(table.detail, IndexDef):
         decoded = indexes.display_values(table.detail, values)
     else:
         decoded = [to_client(name, value) for name, value in zip(types, values, strict=False)]
@@ -187,6 +189,8 @@ def describe_lock(table: TableDef | None, key: Sequence[Value]) -> str:
     if not key:
         return f"{table.kind} {table.name}"
     values = ", ".join(_short(str(value)) for value in key)
+    if table.is_inverted:
+        return f"the entry for the row ({values}) of index {table.name}"
     if isinstance(table.detail, IndexDef):
         names = ", ".join(index_key.expression for index_key in table.detail.keys[: len(key)])
         return f"the key ({names}) = ({values}) of index {table.name}"

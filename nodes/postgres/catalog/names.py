@@ -56,6 +56,10 @@ class NameResolver:
         query = f"SELECT provariadic <> 0 OR proargtypes::oid[] && {pseudo_types} FROM pg_proc WHERE oid = "
         return self._name(query, id) == "t"
 
+    def is_immutable(self, id: str) -> bool:
+        """Returns whether the function with this id is IMMUTABLE. It must not be a user's, which may be altered."""
+        return self._name("SELECT provolatile FROM pg_proc WHERE oid = ", id) == "i"
+
     @cached_property
     def missing_functions(self) -> dict[str, str]:
         """Maps the ids of the built-in functions that the store does not have to their names."""

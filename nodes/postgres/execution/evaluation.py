@@ -671,7 +671,8 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
     deltas = {table.id: TableDelta(table, [fetched.row for fetched in removed], [fetched.row for fetched in added])}
     if not stored.indexes:
         return deltas
-    old, new = ([fetched.entries(table, stored.indexes) for fetched in group] for group in (removed, added))
+    groups = _without_kept_tokens(stored, removed, added)
+    old, new = ([fetched.entries(table, stored.indexes) for fetched in group] for group in groups)
     for at, index in enumerate(stored.indexes):
         deleted, inserted = (
             [tuple(entry) for of_row in group if (entry := of_row[at]) is not None] for group in (old, new)
@@ -693,6 +694,30 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
         gone, fresh = ([list(entry) for entry in group if entry not in unchanged] for group in (deleted, inserted))
         deltas[index.id] = TableDelta(index, gone, fresh)
     return deltas
+
+
+def _without_kept_tokens(
+    stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]
+) -> list[list[loader.FetchedRow]]:
+    """Returns both lists of rows, without their keys in the inverted indexes in which these stay the same. So nobody
+    has to compute their tokens.
+    """
+    groups = [removed, added]
+    for at in [at for at, index in enumerate(stored.indexes) if index.is_inverted and removed and added]:
+        indexed = [
+            [(rows.key_of(stored.table, each.row), *(each.keys[at] or ())) for each in group] for group in groups
+        ]
+        kept = set(indexed[0]).intersection(indexed[1])
+        groups = [
+            [
+                fetched._replace(keys=[*fetched.keys[:at], None, *fetched.keys[at + 1 :]])
+                if values in kept
+                else fetched
+                for fetched, values in zip(*side, strict=True)
+            ]
+            for side in zip(groups, indexed, strict=True)
+        ]
+    return groups
 
 
 def encoded_steps(context: ReadContext, changed: list[TableDelta], shown_keys: Sequence[int] = ()) -> list[msgspec.Raw]:

@@ -838,10 +838,12 @@ ELSIF kind = 'index' THEN RETURN (
             THEN regexp_replace(pg_get_indexdef(id), '^CREATE (UNIQUE )?INDEX (([^ "]|"[^"]*")+ ){3}', '') ELSE '' END,
         'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],
             'comparison', txstore_comparison(pg_index, n, conexclop),
+            'operator_class', coalesce((SELECT opcname FROM pg_opclass WHERE oid = indclass[n - 1] AND amname = 'gin'), ''),
+            'element', (SELECT pg_basetype(atttypid)::oid::int8 FROM pg_attribute WHERE attrelid = id AND attnum = n),
             'sql', pg_get_indexdef(id, n, false), 'type', pg_basetype(coalesce((SELECT atttypid FROM pg_attribute
                 WHERE attrelid = indrelid AND attnum = indkey[n - 1]),
                 txstore_key_type(id, n)))::oid::int8) ORDER BY n), '[]')
-            FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash') OR indisexclusion),
+            FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash', 'gin') OR indisexclusion),
         'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
             indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END || txstore_statistics(id, kind)
             || CASE WHEN indisclustered THEN format('; ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, relname) ELSE '' END

@@ -21,8 +21,14 @@ DO $$ BEGIN
     IF 'pg_trgm' IN (SELECT name FROM txstore_real_pg_available_extensions()) THEN
         ALTER ROLE txstore SET session_preload_libraries = pg_trgm;
         ALTER ROLE txstore_login SET session_preload_libraries = pg_trgm;
+        -- Inverted indexes call show_trgm by this name, which needs no privilege on the schema of the extension.
+        CREATE FUNCTION pg_catalog.txstore_trigrams(text) RETURNS text[] IMMUTABLE STRICT PARALLEL SAFE LANGUAGE c
+            AS '$libdir/pg_trgm', 'show_trgm';
     END IF;
 END $$;
+
+-- Returns the SQL for the printed tree of an expression (planning/expressions.py). The second argument must be 0.
+CREATE FUNCTION pg_catalog.txstore_deparse(text, oid) RETURNS text STABLE STRICT LANGUAGE internal AS 'pg_get_expr';
 
 DO $$ DECLARE name text; BEGIN
     FOREACH name IN ARRAY '{pg_available_extensions, pg_available_extension_versions}'::text[] LOOP

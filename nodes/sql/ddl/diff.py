@@ -213,16 +213,18 @@ class SchemaDiff:
         """Returns the id that an object had before, or None if it is new.
 
         PostgreSQL makes indexes and foreign keys again when a type changes, so they may have had another id. An index
-        that becomes deferrable counts as new, because its entries have another form.
+        that becomes deferrable counts as new, because its entries have another form. So does one that is made again,
+        and that an earlier version has kept without entries.
         """
         obj = self.after[id]
         if id in self.before and obj.keys and self.before[id].timing == ConstraintTiming.IMMEDIATE != obj.timing:
             return None
         if id in self.before or not obj.tables:
             return id if id in self.before else None
-        return next(
-            (former_id for former_id, old in self.before.items() if _fingerprint(old) == _fingerprint(obj)), None
+        former_id = next(
+            (old_id for old_id, old in self.before.items() if _fingerprint(old) == _fingerprint(obj)), None
         )
+        return None if former_id in self.old and introspection.lacks_entries(self.old[former_id]) else former_id
 
     def columns(self, id: str) -> tuple[dict[int, PgColumn], dict[int, PgColumn]]:
         """Returns the columns of a table before and after, by their numbers."""

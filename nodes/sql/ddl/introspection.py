@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.sql import keys, schema, tree
-from nodes.sql.gather import indexes
+from nodes.sql.gather import indexes, tokens
 from nodes.sql.pushdown.expressions import (
     CLOCK_POSITIONS,
     NOT_CONSTANT,
@@ -26,9 +26,10 @@ from nodes.sql.pushdown.expressions import (
     conjuncts,
     folding,
 )
-from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit
+from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit, TokenKind
 from nodes.sql.values import collations, foreign_keys, types
 from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import TimeSettings
 from txstore.protocol.roles import NO_GRANTS, Privileges
 
@@ -40,6 +41,17 @@ PLACEHOLDER_COLUMNS = (schema.ColumnDef("one", schema.BIGINT, True), schema.Colu
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")
 # This factor is NULL if the value is, and otherwise 1. Unlike IS NULL, it takes a row of NULLs for a value.
 _UNLESS_NULL = "CASE WHEN num_nulls({}) = 0 THEN 1 END"
+
+_TOKEN_KINDS = {
+    "array_ops": TokenKind.ARRAY,
+    "jsonb_ops": TokenKind.JSON,
+    "jsonb_path_ops": TokenKind.JSON,
+    "gin_hstore_ops": TokenKind.HSTORE,
+    "tsvector_ops": TokenKind.LEXEMES,
+    "gin_trgm_ops": TokenKind.TRIGRAMS,
+}  # by the names of the operator classes of GIN; all others are those of btree_gin
+# Equal values of these types get the same token from their texts, whatever a session's settings other than for times.
+_TOKEN_ELEMENTS = (*types.INTEGERS, *types.TEXTS, *types.DATETIMES, schema.NUMERIC, schema.BOOLEAN, schema.UUID)
 
 # No stored column may have these names. The engine adds the first two itself, and SQLite renames the others in a
 # subquery.
@@ -103,13 +115,15 @@ class PgComparison(msgspec.Struct):
 
 class PgIndexKey(msgspec.Struct):
     """Holds PostgreSQL's description of one key of an index. `number` is that of the table's column, or 0 for an
-    expression.
+    expression. A key of a GIN index has its `operator_class`, and the id of the type of its `element`s.
     """
 
     number: int
     sql: str
     type: int
     comparison: PgComparison
+    operator_class: str = ""
+    element: int = 0
 
 
 class PgObject(msgspec.Struct):
@@ -332,7 +346,7 @@ def index(
     """Returns the entry of an index of the table `mapped`. Raises NotSupported for some deferrable constraints.
 
     An index has no rows if the table's own key serves as well (`is_stored` is False), or if PostgreSQL's kind of index
-    is not a tree. The rows of an `existing` index keep their form.
+    is none of B-tree, hash and GIN. The rows of an `existing` index keep their form.
     """
     if not is_stored or not obj.keys:
         return entry(obj, schema.IndexDef(timing=obj.timing, is_primary=obj.is_primary))
@@ -345,6 +359,11 @@ def index(
     numbers += [key.number for key in obj.keys if key.number]
     # The number 0 is the whole row.
     columns = sorted(mapped.positions.values() if 0 in numbers else {mapped.positions[number] for number in numbers})
+    has_old_keys = existing is not None and existing.has_old_keys
+    if obj.keys[0].operator_class:
+        token_keys = tuple([_token_key(key, mapped, names) for key in obj.keys])
+        detail = schema.IndexDef(token_keys, tuple(columns), condition=obj.condition)
+        return replace(indexes.laid_out(entry(obj, detail), mapped.table), has_old_keys=has_old_keys)
     remaining = iter(expressions)
     items = [
         scope.column_at(mapped.positions[key.number]) if key.number else _translated(scope, next(remaining))
@@ -358,12 +377,27 @@ def index(
         obj.condition, tuple([part.sql for part in parts if part]) if all(parts) else (), obj.is_primary,
         obj.is_exclusion,
     )  # fmt: skip
-    key = tuple(range(len(index_keys) + 1))
-    stored = indexes.columns_of(detail, mapped.table)
-    has_old_keys = existing is not None and existing.has_old_keys
-    return replace(
-        entry(obj, detail), columns=stored, primary_key=key, key_name=obj.short_name, has_old_keys=has_old_keys
-    )
+    stored = indexes.laid_out(entry(obj, detail), mapped.table)
+    return replace(stored, key_name=obj.short_name, has_old_keys=has_old_keys)
+
+
+def lacks_entries(entry: schema.TableDef) -> bool:
+    """Returns whether this is a GIN index without entries, as the versions before 0.6.0 have stored them all."""
+    if entry.kind != EntryKind.INDEX or entry.is_stored_index or entry.job_id or " USING gin " not in entry.script:
+        return False
+    words = [token.text for token in tokenize(entry.script)]
+    return "using" in words and words[words.index("using") + 1] == "gin"
+
+
+def _token_key(key: PgIndexKey, mapped: MappedTable, names: TypeNames) -> schema.IndexKey:
+    """Chooses the tokens for one key of a GIN index."""
+    kind = _TOKEN_KINDS.get(key.operator_class, TokenKind.SCALAR)
+    if kind in (TokenKind.ARRAY, TokenKind.SCALAR):
+        element = str(key.element)
+        kind = kind if names.type(element) in _TOKEN_ELEMENTS or names.is_enum(element) else TokenKind.NONE
+    printed = tokens.printed_sql(kind, key.sql)
+    column = mapped.positions[key.number] if key.number and printed == key.sql else -1
+    return schema.IndexKey(printed, schema.TEXT, column=column, tokens=schema.KeyTokens(kind, key.sql))
 
 
 def _keys(

@@ -7,7 +7,7 @@ the embedded database, as in diff.py.
 | what changes | the pass | writers meanwhile |
 |---|---|---|
 | a new index | adds its entries, each page in a transaction of its own | continue, and maintain the index |
-| a new index without entries, such as GIN | checks that it could hold the rows | continue, and are checked too |
+| a new index without entries, such as GiST | checks that it could hold the rows | continue, and are checked too |
 | VALIDATE CONSTRAINT of a CHECK or a foreign key | checks the rows | continue, and are checked anyway |
 | a new CHECK, NOT NULL or foreign key, unless it is NOT VALID | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |

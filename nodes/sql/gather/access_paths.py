@@ -88,10 +88,13 @@ class AccessPath:
 
 
 def candidates(stored: IndexedTable, row_filter: RowFilter) -> list[AccessPath]:
-    """Returns the path through the table itself, followed by those through the indexes that can spare it a scan."""
+    """Returns the path through the table itself, followed by those through the indexes that can spare it a scan.
+
+    An inverted index is no path, but adds an equality on the primary key to the filter (token_searches.py).
+    """
     paths = [table_path(stored.table, row_filter)]
     for index in stored.indexes:
-        path = None if index.job_id else index_path(index, stored.table, row_filter)
+        path = None if index.job_id or index.is_inverted else index_path(index, stored.table, row_filter)
         if path is None:
             continue
         has_other_keys = not paths[0].served.issuperset(path.keys[: path.depth])

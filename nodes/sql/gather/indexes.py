@@ -7,13 +7,26 @@ So an index needs no rules of its own: its entries are replicated, locked and re
     p0 … pm   the key of the indexed row
 
 The primary key is (k0 … kn, tie). So the engine itself refuses a duplicate in a unique index.
+
+An *inverted* index (GIN) also has one entry for each row, but that is on the shard of its row:
+
+    p0 … pm   the key of the indexed row
+    digest    a hash of the tokens
+    tokens    the tokens of all keys (tokens.py)
+
+Its primary key is (p0 … pm, digest), so an entry never changes. Each replica derives its postings from the entries
+(nodes/storage/sqlite/postings.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from hashlib import blake2b
+
+from msgspec.structs import replace
 
 from nodes.sql import keys
+from nodes.sql.gather import tokens
 from nodes.sql.gather.rows import Row
 from nodes.sql.schema import BYTEA, TEXT, ColumnDef, ConstraintTiming, IndexDef, TableDef
 from nodes.sql.values import collations, types
@@ -22,15 +35,24 @@ from txstore.protocol.requests import Value
 # Each key begins with one of these bytes, so that NULL sorts after all values.
 VALUE = b"\1"
 NULL = b"\2"
+DIGEST_BYTES = 12
 
 
-def columns_of(index: IndexDef, table: TableDef) -> tuple[ColumnDef, ...]:
-    """Returns the columns in which an index of this table is stored, as the module's docstring lists them."""
-    names = [*(f"k{number}" for number in range(len(index.keys))), "tie"]
+def laid_out(index: TableDef, table: TableDef) -> TableDef:
+    """Returns an index of this table with the columns and the keys by which it is stored, as the module's docstring
+    lists them.
+    """
+    index_keys = detail_of(index).keys
     pointer = [
         ColumnDef(f"p{number}", table.columns[column].type, True) for number, column in enumerate(table.primary_key)
     ]
-    return (*(ColumnDef(name, BYTEA, True) for name in names), *pointer)
+    if index_keys[0].tokens is None:
+        names = [*(f"k{number}" for number in range(len(index_keys))), "tie"]
+        columns = (*(ColumnDef(name, BYTEA, True) for name in names), *pointer)
+        return replace(index, columns=columns, primary_key=tuple(range(len(names))))
+    columns = (*pointer, ColumnDef("digest", BYTEA, True), ColumnDef("tokens", TEXT, True))
+    shard_by = tuple([table.primary_key.index(column) for column in table.shard_by])
+    return replace(index, columns=columns, primary_key=tuple(range(len(pointer) + 1)), shard_by=shard_by)
 
 
 def detail_of(index: TableDef) -> IndexDef:
@@ -61,6 +83,8 @@ def display_values(index: IndexDef, parts: Sequence[bytes]) -> list[Value]:
 def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) -> Row:
     """Returns the entry for the row with this key, whose index keys have these values."""
     detail = detail_of(index)
+    if index.is_inverted:
+        return entry_with_parts(index, [tokens.of_row(detail.keys, values).encode()], row_key)
     parts = [
         encode(key.type, collations.fold(key.folding, value) if key.folding else types.comparable(key.type, value))
         for key, value in zip(detail.keys, values, strict=True)
@@ -70,6 +94,8 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
 
 def entry_with_parts(index: TableDef, parts: Sequence[bytes], row_key: Sequence[Value]) -> Row:
     """Returns the entry for the row with this key, whose index keys are already encoded as `parts`."""
+    if index.is_inverted:
+        return [*row_key, blake2b(parts[0], digest_size=DIGEST_BYTES).digest(), parts[0].decode()]
     detail = detail_of(index)
     # Without a tie, the engine refuses a second entry with these keys. That would be wrong if different values can have
     # the same keys, or if the check is deferrable.
@@ -80,9 +106,14 @@ def entry_with_parts(index: TableDef, parts: Sequence[bytes], row_key: Sequence[
     return [*parts, key_suffix, *row_key]
 
 
+def parts_of(index: TableDef, index_entry: Row) -> list[bytes]:
+    """Returns the `parts` from which `entry_with_parts` makes this entry."""
+    return [index_entry[-1].encode()] if index.is_inverted else index_entry[: len(index.primary_key) - 1]
+
+
 def has_tie(index: TableDef, index_entry: Sequence[Value]) -> bool:
-    """Returns whether the entry's key ends with that of its row, so that other rows may have the same values."""
-    return bool(index_entry[len(detail_of(index).keys)])
+    """Returns whether the entry's key includes that of its row, so that other rows may have the same values."""
+    return index.is_inverted or bool(index_entry[len(detail_of(index).keys)])
 
 
 def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:
@@ -92,4 +123,4 @@ def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:
 
 def row_key(index: TableDef, index_entry: Row) -> tuple[Value, ...]:
     """Returns the primary key of the row to which an entry of the index points."""
-    return tuple(index_entry[len(index.primary_key) :])
+    return tuple(index_entry[:-2] if index.is_inverted else index_entry[len(index.primary_key) :])

@@ -22,6 +22,7 @@ from nodes.sql.gather.first_matches import add_first_matches
 from nodes.sql.gather.row_filters import shape_of
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.self_joins import cover_self_joins
+from nodes.sql.gather.token_conditions import ExpressionSource, add_searches
 from nodes.sql.gather.transitivity import add_implied_equalities
 from nodes.sql.gather.unions import add_unions
 from nodes.sql.locks import WaitPolicy
@@ -57,12 +58,14 @@ class GatherPlanner:
         self._names = names
         self._positions: dict[str, int] = {}  # in `plan.tables`, by the name of the table
 
-    def read(self, statement: Node, loaded: list[TableDef], in_pages: bool) -> None:
+    def read(
+        self, statement: Node, loaded: list[TableDef], in_pages: bool, source: ExpressionSource | None = None
+    ) -> None:
         """Fills the plan. Raises BadRequest for a write to a system table, and NotSupported for some uses of sequences
         and SKIP LOCKED.
 
         `statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to. With `in_pages`, the
-        result of a SELECT is wanted in pages.
+        result of a SELECT is wanted in pages. Inverted indexes are used only with a `source`.
         """
         plan = self.plan
         nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
@@ -81,7 +84,10 @@ class GatherPlanner:
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
         if not plan.skip_locked_scans:
             add_unions(plan, collector)
-            cover_self_joins(plan, collector)
+            if source is not None:
+                add_searches(plan, collector.lineage, source)
+            if not any(scan.tokens for scan in plan.scans):  # a covered scan would lose them
+                cover_self_joins(plan, collector)
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
             for number, scan in enumerate(plan.scans):
@@ -445,7 +451,7 @@ def _rank(plan: GatherPlan, number: int) -> _Rank:
     ]
     if scan.first_by is not None or any(is_unique and fixed.issuperset(compared) for compared, is_unique in keys):
         return _Rank.FEW_ROWS
-    if any(compared[0] in fixed for compared, _ in keys):
+    if scan.tokens is not None or any(compared[0] in fixed for compared, _ in keys):
         return _Rank.KEY_PREFIX
     is_paged = number == (plan.paged_scan if plan.stream is None else plan.stream.scan)
     if is_paged:
@@ -488,7 +494,7 @@ def finds_all_rows_by_filter(plan: GatherPlan) -> bool:
     """Returns whether the plan has one scan, which needs all rows of its filter, and has no other way to find them."""
     if len(plan.scans) != 1 or plan.top_n is not None or plan.unions:
         return False
-    return plan.scans[0].first_by is None
+    return plan.scans[0].first_by is None and plan.scans[0].tokens is None
 
 
 def uses_index(plan: GatherPlan) -> bool:
@@ -509,6 +515,6 @@ def searches_index(plan: GatherPlan) -> bool:
         shape = shape_of(scan, scan.equal, scan.first_by if top_n is None else top_n.order)
         direct, *by_index = access_paths.candidates(plan.tables[scan.table], shape)
         skips_rows = top_n is not None and top_n.offset_parameter >= 0
-        if direct.is_unique or not (by_index or skips_rows or (scan.first_by and direct.is_ordered)):
+        if direct.is_unique or not (by_index or scan.tokens or skips_rows or (scan.first_by and direct.is_ordered)):
             return False
     return True

@@ -20,6 +20,7 @@ from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
+from nodes.sql.gather.token_searches import Candidates, max_candidates
 from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
 from nodes.sql.schema import TableDef
 from nodes.sql.values import collations, key_casts, types
@@ -60,6 +61,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     tries: int = 0
     shards: list[str] = []
     statistics: TableStatistics = UNKNOWN
+    candidates: Candidates | None = None  # the rows are among these
 
     @property
     def size(self) -> int:
@@ -69,12 +71,15 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
             *(value for value in self.values if isinstance(value, list)),
         ]
         packed = [piece for _, packed in self.sources.values() for piece in packed]
+        packed += [] if self.candidates is None else self.candidates.packed
         return VALUE_BYTES * sum(map(len, lists)) + rows.cost(packed) + sum(map(len, self.scan.conjuncts))
 
     def run(self, _: object = None) -> ReadPlan:
         row_filter = self.row_filter()
         if not self.shards:
-            return reads.find(self.context, self.stored, row_filter, self.statistics)
+            cheapest = reads.find(self.context, self.stored, row_filter, self.statistics)
+            cheapest.is_direct = cheapest.is_direct and self.candidates is None
+            return cheapest
         read_plan = reads.find(self.context, IndexedTable(self.stored.table), row_filter)
         read_plan.parts = {shard: fragments for shard, fragments in read_plan.parts.items() if shard in self.shards}
         return read_plan
@@ -88,6 +93,8 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
             elif equality.source is None:
                 is_complete = False  # an index cannot apply this equality, whose conjunct counts as restated
         row_filter = filter_of(self.scan, equal, self.values)
+        if self.candidates is not None:
+            row_filter.equal.append(self.candidates.equality(self.stored.table))
         row_filter.is_complete = is_complete
         row_filter.order = self.order
         row_filter.limit = self.limit
@@ -123,6 +130,26 @@ class EstimateScans(msgspec.Struct, array_like=True, tag="estimate"):
             number: scan_order.cost_of(read.stored, read.row_filter(), read.statistics, len(read.context.shards.live))
             for number, read in self.planned.items()
         }
+
+
+class LimitCandidates(msgspec.Struct, array_like=True, tag="limit candidates"):
+    """Computes how many candidates a token search for the scan of `read` is worth. It is worth no more than reading
+    one of its `rivals` first.
+    """
+
+    result_type: ClassVar[Any] = int
+
+    read: PlanRead
+    rivals: list[PlanRead]
+
+    @property
+    def size(self) -> int:
+        return sum([read.size for read in (self.read, *self.rivals)])
+
+    def run(self, _: object = None) -> int:
+        return min(
+            [max_candidates(read.stored, read.row_filter(), read.statistics) for read in (self.read, *self.rivals)]
+        )
 
 
 def filter_of(scan: Scan, equal: Sequence[tuple[EqualityFilter, list[Value]]], values: list[Any]) -> RowFilter:

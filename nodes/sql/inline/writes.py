@@ -29,7 +29,7 @@ from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres
 from nodes.sql.inline.searches import SelectRun
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import GatherPlan, GatherStatement, InlineChange, InlineInsert, InlineUpdate, ShardSql
-from nodes.sql.schema import TableDef
+from nodes.sql.schema import TableDef, TokenKind
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.protocol.requests import Value
 
@@ -69,6 +69,8 @@ class WriteOperators:
                 raise NeedsPostgres("an index may refuse so long a key")
         deltas = []
         for index in self.indexes:
+            if index.is_inverted and not _changes_tokens(index, change):
+                continue
             old = self._entries(index, change.removed)
             new = self._entries(index, change.added)
             if old and new:
@@ -95,6 +97,19 @@ class WriteOperators:
 def write_operators(plan: GatherPlan, inline_plan: InlineInsert | InlineUpdate | InlineChange) -> WriteOperators:
     """Returns the plan's operators, which its first run builds."""
     return operators_of(inline_plan, partial(WriteOperators, plan, inline_plan))
+
+
+def _changes_tokens(index: TableDef, change: TableDelta) -> bool:
+    """Returns whether an inverted index may get other entries. Raises NeedsPostgres if it may refuse an element."""
+    detail = indexes.detail_of(index)
+    old = [[row[column] for column in detail.columns] for row in change.removed]
+    if old == [[row[column] for column in detail.columns] for row in change.added]:
+        return False
+    for key in detail.keys:
+        is_array = key.tokens is not None and key.tokens.kind == TokenKind.ARRAY
+        if is_array and any(len((row[key.column] or "").encode()) > MAX_KEY_BYTES for row in change.added):
+            raise NeedsPostgres("an index may refuse so long a key")
+    return True
 
 
 class InsertRun(PlanRun):

@@ -11,10 +11,11 @@ docs/reference/limits.md. A process has many small files, so caches are small an
 The *sandbox* limits what a user's statement may access on a SQLite connection, and how long it may run. It is *closed*
 while such a statement runs, and *open* for the engine's own statements.
 
-A closed sandbox allows reading users' tables and their histories (layout.py), and writing the tables that the caller
-names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a statement
-only when it prepares it. That suffices as long as the engine, users' reads and users' writes never share a prepared
-statement. So each of the three prepares with its own flags, which are part of the key in apsw's statement cache.
+A closed sandbox allows reading users' tables with their histories and postings (layout.py), and writing the tables that
+the caller names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a
+statement only when it prepares it. That suffices as long as the engine, users' reads and users' writes never share a
+prepared statement. So each of the three prepares with its own flags, which are part of the key in apsw's statement
+cache.
 
 *Left out*: allowed functions, which the planner checks, and memory limits.
 """
@@ -33,6 +34,7 @@ import apsw.sqlite_extra
 from nodes.sql.sizes import COUNT_BYTES
 from nodes.sql.time_budget import BudgetExceeded, TimeBudget
 from nodes.sql.values import functions
+from nodes.storage.sqlite import postings
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, storage_error
 from txstore.errors import ReplicaStopped, StoreDamaged, TooLarge, internal_error
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
@@ -92,6 +94,8 @@ class Sandbox:
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_READ and _readable(first or "", second or ""):
             return apsw.SQLITE_OK
+        if action == apsw.SQLITE_PRAGMA and first == "data_version":  # FTS5 asks whether its cache is current
+            return apsw.SQLITE_OK
         # Only the engine may set `_ts`, which is the commit timestamp of a row's version.
         if action in _WRITES and database == "main" and second != "_ts" and self._may_write(first or ""):
             return apsw.SQLITE_OK
@@ -106,7 +110,9 @@ def _readable(table: str, column: str) -> bool:
     """Returns whether a user's statement may read the column. SQLite reports the column "" for a source whose columns
     are not read, and for common table expressions.
     """
-    return _READABLE.fullmatch(table) is not None or (column == "" and _RESERVED.match(table) is None)
+    if _READABLE.fullmatch(table) is not None or postings.TABLE_NAME.fullmatch(table) is not None:
+        return True
+    return column == "" and _RESERVED.match(table) is None
 
 
 RESULT_ROWS = 10_000

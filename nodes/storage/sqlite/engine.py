@@ -166,7 +166,7 @@ class SqliteEngine(SqliteStore):
         if definition is None or not self._tables.is_materialized(table):
             return 0
         maxima = self._main.read(f"SELECT max(_end) FROM {definition.physical}__history")
-        if definition.kind == EntryKind.TABLE:  # other kinds, such as indexes, have no SQLite index on `_ts`
+        if definition.kind == EntryKind.TABLE or definition.is_inverted:  # the others have no SQLite index on `_ts`
             maxima += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
         return max([int(ts or 0) for (ts,) in maxima])
 

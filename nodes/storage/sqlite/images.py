@@ -109,6 +109,11 @@ def install(connection: SqliteConnection, layouts: Mapping[int, Layout], images:
         _install(connection, layouts, images, at)
     finally:
         connection.skips_checks = False
+    for table in {image.table: None for image in images}:
+        layout = layouts[table]
+        if layout.postings is not None:  # an entry keeps its key
+            keys = [image.old_key or layout.key_of(image.row or ()) for image in images if image.table == table]
+            layout.postings.refresh(connection.db, keys)
 
 
 def _install(connection: SqliteConnection, layouts: Mapping[int, Layout], images: Sequence[Image], at: int) -> None:

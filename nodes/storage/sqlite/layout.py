@@ -25,11 +25,12 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, TableDef
+from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, EntryKind, TableDef
 from nodes.sql.sizes import bytes_sql
 from nodes.sql.values.engine_literals import literal
 from nodes.sql.values.functions import TRUSTED
 from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
+from nodes.storage.sqlite.postings import Postings
 from txstore.protocol.quoting import quote
 
 # The condition of the partial index on `_ts`. A query must repeat it to use the index. The rows that an evaluation
@@ -62,10 +63,11 @@ class Layout:
     `_build_statements`).
 
     `constraints` maps a physical constraint name to (kind, the user's name for the constraint or its column). `key_of`
-    extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`.
+    extracts the key from a row of the table's columns, and `stored_key_of` from one that begins with `_ts`. Only an
+    inverted index has `postings`.
     """
 
-    __slots__ = ("archive", "clear", "constraints", "create", "create_ts_index", "create_end_index",
+    __slots__ = ("archive", "clear", "constraints", "create", "create_indexes", "postings",
                  "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace", "restore",
                  "stage", "stored_key_of", "table", "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
 
@@ -78,10 +80,19 @@ class Layout:
         self.create_history = self._history_ddl()
         history = quote(f"{table.physical}__history")
         end_index = quote(f"{table.physical}__ends")
-        self.create_end_index = f"CREATE INDEX {end_index} ON {history} (_end)"
-        ts_index = quote(f"{table.physical}__begins")
-        self.create_ts_index = f"CREATE INDEX {ts_index} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
+        self.create_indexes = [f"CREATE INDEX {end_index} ON {history} (_end)"]
+        ts_index = f"CREATE INDEX {quote(f'{table.physical}__begins')} ON {quote(table.physical)} (_ts)"
+        if table.kind == EntryKind.TABLE:  # the others have no change feed
+            self.create_indexes.append(f"{ts_index} WHERE {COMMITTED}")
+        elif table.is_inverted:  # a search finds the entries of its own transaction in this way
+            self.create_indexes.append(ts_index)
+        self.postings = Postings(table) if table.is_inverted else None
         self._build_statements()
+
+    @property
+    def create_readable(self) -> list[str]:
+        """Returns the statements that create all SQLite tables which a read of this table may name."""
+        return [self.create, self.create_history, *([] if self.postings is None else self.postings.create)]
 
     def values_of(self, stored: Sequence[Any]) -> list[Any]:
         """Returns the values of the table's columns from a stored row, which also has `_ts` and the gaps."""
@@ -109,7 +120,7 @@ class Layout:
         | `insert_many` | commit_ts, *values | does the same for `batch_rows` rows |
         | `stage` | *row, ts | adds a row without looking at the history |
         | `restore` | _end | copies the versions with this end back from the history |
-        | `unarchive` | _end | deletes these versions from the history |
+        | `unarchive` | _end | deletes these versions from the history, and returns their keys |
         | `prune` | horizon, row limit | deletes expired versions from the history |
         | `clear` | horizon, row limit | deletes rows of a dropped table |
 
@@ -142,7 +153,7 @@ class Layout:
         from_version = f"FROM {current} WHERE {by_key} AND _ts = ?"
         self.archive = f"INSERT OR FAIL {into_history} SELECT _ts, ?, {columns} {from_version}"
         self.restore = f"INSERT {into} SELECT _ts, {columns} FROM {history} WHERE _end = ?"
-        self.unarchive = f"DELETE FROM {history} WHERE _end = ?"
+        self.unarchive = f"DELETE FROM {history} WHERE _end = ? RETURNING {', '.join(keys)}"
         self.remove = f"DELETE {from_version}"
         assigned = ", ".join([*assignments, f"_ts = ?{width + 1}"])
         self.replace = f"UPDATE {current} SET {assigned} WHERE {by_row_key} AND _ts = ?{width + 2}"

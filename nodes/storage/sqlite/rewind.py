@@ -157,8 +157,11 @@ def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized
         return
     current = table.physical
     history = f"{table.physical}__history"
+    postings = Layout(table).postings
     if earlier is None:
         connection.execute(f"DROP TABLE {current}; DROP TABLE {history}")
+        if postings is not None:
+            postings.drop(connection.db)
         return
     read_ts = spills.read_timestamp(connection, table.id, ts)
     columns = ", ".join([column.sql for column in earlier.columns])
@@ -171,6 +174,8 @@ def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized
         f"INSERT INTO {current} (_ts, {columns}) SELECT _ts, {columns} FROM {history} WHERE _end > ?", (read_ts,)
     )
     connection.execute(f"DELETE FROM {history} WHERE _end > ?", (read_ts,))
+    if postings is not None:
+        postings.rebuild(connection.db)
 
 
 def _rewind_definition(connection: SqliteConnection, table: TableDef, ts: int) -> TableDef | None:
@@ -206,6 +211,5 @@ def _copy_into(connection: SqliteConnection, layout: Layout, columns: str) -> No
             f"INSERT INTO {name} ({ts_columns}, {columns}) SELECT {ts_columns}, {columns} FROM engine_rewound"
         )
         connection.execute("DROP TABLE engine_rewound")
-    connection.execute(layout.create_end_index)
-    if layout.table.kind == EntryKind.TABLE:
-        connection.execute(layout.create_ts_index)
+    for sql in layout.create_indexes:
+        connection.execute(sql)

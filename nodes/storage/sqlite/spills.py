@@ -173,9 +173,13 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
     if connection.db.total_changes() - changes_before != len(versions):
         raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
     reinserts.forget_spill(connection, table, ts)
-    _restore(connection, layouts[table], ts)
-    if connection.db.changes():  # the number of restored versions
+    restored = _restore(connection, layouts[table], ts)
+    if restored:
         _mark_written(connection, txn, table)
+    postings = layouts[table].postings
+    if postings is not None:
+        postings.refresh(connection.db, [*[version[:-1] for version in versions], *restored])
+        postings.prune(connection.db, 0, -1)
     return SpilledDdl([])
 
 
@@ -190,14 +194,14 @@ def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
             connection.execute("UPDATE engine_spills SET keys = ? WHERE txn = ? AND number = ?", (record, txn, number))
 
 
-def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
-    """Moves the versions that the spill at `ts` has replaced back from the history."""
+def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> list[Any]:
+    """Moves the versions that the spill at `ts` has replaced back from the history, and returns their keys."""
     connection.skips_checks = True  # these rows were checked when they were written
     try:
         connection.execute(layout.restore, (ts,))
     finally:
         connection.skips_checks = False
-    connection.execute(layout.unarchive, (ts,))
+    return list(connection.execute(layout.unarchive, (ts,)))
 
 
 def adapt_to_copy(db: apsw.Connection, filters: Mapping[int, Callable[[Sequence[Any]], bool]]) -> None:

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.sql.schema import TableDef
-from nodes.storage.sqlite import spills
+from nodes.storage.sqlite import postings, spills
 from nodes.storage.sqlite.child import key_filter
 from nodes.storage.sqlite.connection import PAGE_BYTES, allow_shrinking, require_checksums, set_page_format
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -26,7 +26,7 @@ from nodes.storage.sqlite.layout import Layout, layout_of
 from txstore.protocol.quoting import quote
 
 _LEFT_EMPTY = ("engine_prepared", "engine_outcome", "engine_home_outcome")
-_SCHEMA = "SELECT type, name, sql FROM parent.sqlite_schema WHERE sql NOT NULL AND name <> 'group_members'"
+_SCHEMA = "SELECT type, name, sql, tbl_name FROM parent.sqlite_schema WHERE sql NOT NULL AND name <> 'group_members'"
 
 
 class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
@@ -78,7 +78,8 @@ def _copy(db: apsw.Connection, slots: range) -> None:
     It reads the parent in one local transaction. The tables get their constraints last, so no row is checked again.
     """
     db.execute("BEGIN")
-    schema = list(db.execute(_SCHEMA))
+    objects = list(db.execute(_SCHEMA))
+    schema = [(kind, name, sql) for kind, name, sql, owner in objects if not postings.TABLE_NAME.fullmatch(owner)]
     stored = list(db.execute("SELECT id, definition FROM parent.engine_tables WHERE laid_out"))
     tables = {id: layout_of(definition).table for id, definition in stored}
     # Create all tables and indexes. The tables with users' current rows get no constraints yet.
@@ -92,6 +93,9 @@ def _copy(db: apsw.Connection, slots: range) -> None:
         condition = _condition(owners[name]) if name in owners else "true"
         db.execute(f"INSERT INTO main.{quote(name)} SELECT * FROM parent.{quote(name)} WHERE {condition}")
     spills.adapt_to_copy(db, filters)
+    for table in tables.values():
+        if table.is_inverted:
+            postings.Postings(table).rebuild(db)
     # Overwrite the definitions with the parent's, which have the constraints.
     db.execute("PRAGMA writable_schema = ON")
     rowids = dict(list(db.execute("SELECT name, rowid FROM main.sqlite_schema")))

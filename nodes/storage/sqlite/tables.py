@@ -286,10 +286,8 @@ class SqliteTables:
         """Creates the SQLite tables. Raises apsw.Error if SQLite refuses a definition."""
         for table in tables:
             cached = self._tables[table]
-            for sql in (cached.layout.create, cached.layout.create_history, cached.layout.create_end_index):
+            for sql in (*cached.layout.create_readable, *cached.layout.create_indexes):
                 self._connection.execute(sql)
-            if cached.layout.table.kind == EntryKind.TABLE:  # the others have no change feed
-                self._connection.execute(cached.layout.create_ts_index)
             self._connection.execute("UPDATE engine_tables SET laid_out = 1 WHERE id = ?", (table,))
             self._change(table, cached._replace(is_materialized=True))
 
@@ -431,6 +429,8 @@ class SqliteTables:
         layout = self._tables[table].layout
         read_ts = read_timestamp(self._connection, table, horizon)
         removed = self._delete(layout.prune, layout.pruned_sizes, read_ts, limit)
+        if layout.postings is not None:  # each ended entry has a version in the history, so these are done no later
+            layout.postings.prune(self._connection.db, read_ts, limit)
         if removed < limit:
             self._set_pruned_at(table, horizon)
             if not list(self._connection.execute(f"SELECT 1 FROM {layout.table.physical}__history LIMIT 1")):
@@ -455,6 +455,8 @@ class SqliteTables:
         removed = 0
         if cached.is_materialized:
             removed = self._delete(cached.layout.clear, cached.layout.cleared_sizes, horizon, limit)
+            if cached.layout.postings is not None:
+                cached.layout.postings.clear(self._connection.db, limit)
         if removed < limit:
             self._forget(table)
         return removed
@@ -465,6 +467,8 @@ class SqliteTables:
         if cached.is_materialized:
             self._run(f"DROP TABLE {cached.layout.table.physical}")
             self._run(f"DROP TABLE {cached.layout.table.physical}__history")
+            if cached.layout.postings is not None:
+                cached.layout.postings.drop(self._connection.db)
         self._run("DELETE FROM engine_versions WHERE table_id = ?", (table,))
         self._run("DELETE FROM engine_tables WHERE id = ?", (table,))
         self._change(table, None)
@@ -569,8 +573,8 @@ def connection_with_empty(layout: Layout) -> SqliteConnection:
         _local.connection = open_file(None, time.thread_time)
     connection: SqliteConnection = _local.connection
     if layout.table.physical not in existing:
-        connection.execute(layout.create)
-        connection.execute(layout.create_history)
+        for sql in layout.create_readable:
+            connection.execute(sql)
         existing[layout.table.physical] = layout.create
     return connection
 

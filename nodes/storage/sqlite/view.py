@@ -263,9 +263,9 @@ class StoreView:
         """Creates the empty in-memory table, and a second one that lists the fetched keys."""
         table = layout.table
         if table.id not in self._fetched:
-            self._connection.execute(layout.create)
-            if not self._is_materialized(table.id):  # READ COMMITTED also searches the history
-                self._connection.execute(layout.create_history)
+            # READ COMMITTED also searches the history, which the store has only for a materialized table.
+            for sql in [layout.create] if self._is_materialized(table.id) else layout.create_readable:
+                self._connection.execute(sql)
             keys = ", ".join(_keys(table))
             self._connection.execute(f"CREATE TABLE {_seen(table)} ({keys}, PRIMARY KEY ({keys})) WITHOUT ROWID")
             self._fetched[table.id] = layout
@@ -279,9 +279,12 @@ class StoreView:
         execute = self._connection.execute
         ((pages,),) = execute("PRAGMA main.page_count")
         if pages <= MAX_KEPT_PAGES:
-            for table in [layout.table for layout in self._fetched.values()]:
+            for layout in self._fetched.values():
+                table = layout.table
                 for name in f"main.{table.physical}", f"main.{table.physical}__history", _seen(table):
                     execute(f"DROP TABLE IF EXISTS {name}")
+                if layout.postings is not None:
+                    layout.postings.drop(self._connection.db)
             execute("COMMIT")
 
     def _is_materialized(self, table: int) -> bool:

@@ -55,8 +55,7 @@ def test_the_message_names_the_row_the_key_prefix_or_the_table() -> None:
 
 def test_the_message_shows_the_values_of_an_index_key() -> None:
     detail = IndexDef((IndexKey("lower(place)", "TEXT"), IndexKey("n", "INT"), IndexKey("n * 0.5", "NUMERIC")))
-    columns = indexes.columns_of(detail, VISITS)
-    index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=EntryKind.INDEX, detail=detail)
+    index = indexes.laid_out(TableDef(5, "by_place", 5, 1, (), (), (0,), kind=EntryKind.INDEX, detail=detail), VISITS)
     key = keys.encode(["BYTEA"] * 4, indexes.entry(index, ["it", None, "1.5"], VALUES)[:4])
     error = error_of(
         Refused(TXN, "s1", RefusalCause.WOUNDED, winner=OTHER, table=5, key=key),

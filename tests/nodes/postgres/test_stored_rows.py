@@ -141,7 +141,7 @@ def violating_rows(store: StoreClient) -> StoreClient:
         """CREATE TABLE t (url text PRIMARY KEY, id int UNIQUE, hits int CHECK (sign(hits) >= 0), note text, doc jsonb,
             due future DEFAULT 'infinity', a required, twice int GENERATED ALWAYS AS (2 * id) STORED,
             at date DEFAULT 'infinity' CHECK (at > clock_timestamp()), UNIQUE (doc) INCLUDE (note))""",
-        "CREATE INDEX ON t USING gin ((ARRAY[note::int])) WHERE id > 0",
+        "CREATE INDEX ON t USING brin ((note::int)) WHERE id > 0",
     ]
     store.client.execute_many([(sql, []) for sql in schema])
     row = {"url": LONG, "id": "1", "note": LONG, "doc": "1", "due": "2001-01-01", "a": None, "at": "2001-01-01"}

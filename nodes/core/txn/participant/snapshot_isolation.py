@@ -111,7 +111,8 @@ def _has_changed(
         raise SnapshotTooOld("the statement's snapshot has expired; run its transaction again")
     state.flush_for([replace(fragment, point=False, writes=False)])
     ts = engine.read_timestamp(table_id, fragment.unchanged_since)
-    if engine.last_change(table_id) <= ts and not (table.is_stored_index and counts_new_entries):
+    misses_new_entries = table.is_stored_index and not table.is_inverted  # see `last_change`
+    if engine.last_change(table_id) <= ts and not (misses_new_entries and counts_new_entries):
         return False
     key_types = [table.columns[position].type for position in table.primary_key]
     return any(engine.may_have_changed(table_id, keys.decode(key_types, prefix), ts) for prefix in prefixes)
