@@ -33,6 +33,7 @@ TYPES = NATIVE | {id: f"{type}[]" for id, type in (NATIVE_ARRAYS | NORMALIZED_AR
 TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
 
 _BOOLEAN = "16"  # the id of this type
+_OBJECT_NAMES = ("2205", "3734", "3769", "4191")  # the ids of regclass, regconfig, regdictionary and regcollation
 _CASTS = (CoercionForm.COERCE_EXPLICIT_CAST, CoercionForm.COERCE_IMPLICIT_CAST)
 _OPERATORS = ("OPEXPR", "DISTINCTEXPR", "NULLIFEXPR")
 _FOLDED = ("OPEXPR", "ARRAYEXPR", "COERCETODOMAIN", "COALESCEEXPR", "MINMAXEXPR")  # beside casts and calls
@@ -117,7 +118,7 @@ class CandidateFinder:
         self._inputs_by_id: dict[int, list[Node]] = {}
         self._tables: dict[str, TableDef] = {}  # by PostgreSQL's id
         self._functions: set[str] = set()  # the ids of those that the statement calls
-        self._has_grouping_sets = False
+        self._takes_none = False
         # The tree locates a constant by its offset in bytes. The text alternates between other pieces and literals.
         parts = [part for pair in zip(split.pieces, split.literals, strict=True) for part in pair]
         starts = list(accumulate([len(part.encode()) for part in parts]))[::2]
@@ -126,7 +127,7 @@ class CandidateFinder:
         # These have the positions of the columns that an index may match with a literal, by the table's id.
         self._in_predicates = {id: self._indexed_columns(table, False) for id, table in self._tables.items()}
         self._in_definitions = {id: self._indexed_columns(table, True) for id, table in self._tables.items()}
-        if not self._has_grouping_sets:
+        if not self._takes_none:
             self._choose(paths)
 
     def _constants(self, query: Node) -> list[_Path]:
@@ -151,10 +152,13 @@ class CandidateFinder:
         return paths
 
     def _note(self, node: Node) -> None:
-        if node[""] == "FUNCEXPR":
+        """Notes a function or a table. A statement takes no parameters if it has grouping sets, whose expressions must
+        stay distinct, or if it computes the name of an object, which is loaded only if the text has it.
+        """
+        if node.get("groupingSets") or node.get("funcresulttype", node.get("resulttype")) in _OBJECT_NAMES:
+            self._takes_none = True
+        elif node[""] == "FUNCEXPR":
             self._functions.add(node["funcid"])
-        elif node[""] == "QUERY" and node["groupingSets"]:
-            self._has_grouping_sets = True
         elif node.get("rtekind") == RTEKind.RTE_RELATION:
             table = self._database.entry_of(node["relid"])
             if table is not None and table.kind == EntryKind.TABLE:

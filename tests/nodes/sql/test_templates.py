@@ -281,6 +281,12 @@ def test_equal_values_make_one_call_of_a_volatile_function(pair: DatabasePair) -
     assert values == sorted(values)
 
 
+def test_a_computed_name_finds_its_object(pair: DatabasePair) -> None:
+    pair.run("CREATE TEXT SEARCH CONFIGURATION plain (COPY = simple)")
+    text = "SELECT to_tsvector((CASE WHEN id > 0 THEN @ END)::regconfig, s)::text FROM t WHERE id = 1"
+    compare(pair, text, ["'simple'", "'plain'"])
+
+
 def test_the_keys_of_advisory_locks_share_a_plan(pair: DatabasePair) -> None:
     before = misses(pair)
     for key in range(3):
