@@ -190,12 +190,13 @@ def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
         return None
     bare = without_comments(text)
     if (same_text := _cache.get((user, bare))) is not None:
-        return _with_comments(same_text.commands, text, bare)
-    if (same_shape := _cache.get((user, split_literals(bare)[0]))) is None:
+        commands = same_text.commands
+    elif (same_shape := _cache.get((user, split_literals(bare)[0]))) is not None:
+        (command,) = same_shape.commands
+        commands = (msgspec.structs.replace(command, sql=bare[command.start : len(bare) - same_shape.trailing]),)
+    else:
         return None
-    (command,) = same_shape.commands
-    sql = bare[command.start : len(bare) - same_shape.trailing]
-    return _with_comments((msgspec.structs.replace(command, sql=sql),), text, bare)
+    return commands if len(bare) == len(text) else _moved(commands, text, uncommented(text).original_offset)
 
 
 def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
@@ -233,11 +234,6 @@ def _names_savepoint(command: SqlCommand) -> bool:
     """Returns whether this is SAVEPOINT, RELEASE or ROLLBACK TO. Django never uses such a name twice."""
     words = [token.text for token in command.tokens[:3]]
     return words[:1] in (["savepoint"], ["release"]) or (words[:1] == ["rollback"] and "to" in words)
-
-
-def _with_comments(commands: tuple[SqlCommand, ...], text: str, bare: str) -> tuple[SqlCommand, ...]:
-    """Turns the commands of the text `bare` into those of `text`, which may also have comments."""
-    return commands if len(bare) == len(text) else _moved(commands, text, uncommented(text).original_offset)
 
 
 def _moved(commands: tuple[SqlCommand, ...], text: str, offset_of: Callable[[int], int]) -> tuple[SqlCommand, ...]:

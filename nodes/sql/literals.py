@@ -115,7 +115,7 @@ class SplitText:
             return literal
         if kind.startswith(INTEGER_LIST):
             return "{" + ",".join(_ITEM.findall(literal)) + "}"
-        if self.is_list(at):
+        if _LIST in kind:
             return arrays.to_text(self.elements(at), str)
         return _unquoted(literal) if kind.startswith(STRING) else literal
 

@@ -62,7 +62,16 @@ def key_of(statement: Statement) -> PlanKey:
     in_pages = statement.in_pages or statement.page is not None
     if statement.is_restore and statement.params:  # such a text is no SQL
         return statement.sql, ParameterStyle.SAVED_ROWS, in_pages, statement.times, statement.context
-    return without_comments(statement.sql), style_of(statement.params), in_pages, statement.times, statement.context
+    sql = without_comments(statement.sql)
+    # A session describes a text without values, and then runs it with them. Both use one plan.
+    is_numbered = statement.as_text and isinstance(statement.params, list) and "?" not in sql
+    return (
+        sql,
+        ParameterStyle.NUMBERED if is_numbered else style_of(statement.params),
+        in_pages,
+        statement.times,
+        statement.context,
+    )
 
 
 def has_long_values(statement: Statement) -> bool:
@@ -71,18 +80,16 @@ def has_long_values(statement: Statement) -> bool:
     return length_of(params.values() if isinstance(params, dict) else params) > LONG_BYTES
 
 
-def may_have_template(statement: Statement) -> bool:
-    """Returns whether the statement comes from an SQL session, whose clients put values into the text."""
+def _split(statement: Statement, sql: str) -> SplitText | None:
+    """Splits `sql`, the statement's text without comments, at its literals. Returns None if it gets no template.
+
+    It gets one only if it has literals, and comes from an SQL session, whose clients put values into the text.
+    """
     if not (statement.as_text or statement.is_described) or statement.page is not None:
-        return False
-    return "\0" not in statement.sql and not isinstance(statement.params, dict)
-
-
-def _split(statement: Statement) -> SplitText | None:
-    """Splits the statement's text at its literals, or returns None if it gets no template."""
-    if not may_have_template(statement):
         return None
-    split = SplitText(without_comments(statement.sql))
+    if "\0" in sql or isinstance(statement.params, dict):
+        return None
+    split = SplitText(sql)
     return split if any(split.kinds) else None
 
 
@@ -157,9 +164,10 @@ class PlanCache:
         """Returns the statement and its own plan. Or else it returns the statement with its literals as further
         parameters, and the template that can run it. It returns None if it has neither, and may raise BudgetExceeded.
         """
-        if (binder := self.get(key_of(statement), catalog)) is not None:
+        key = key_of(statement)
+        if (binder := self.get(key, catalog)) is not None:
             return statement, binder
-        split = _split(statement)
+        split = _split(statement, key[0])
         shape = None if split is None else self._shapes.get(split.shape())
         if split is None or shape is None or shape.template is None:
             return None
@@ -176,8 +184,9 @@ class PlanCache:
         A text with parameters gets a template only at the second miss of its shape, because its literals seldom change.
         So does every text in a short-lived cache.
         """
-        split = _split(statement)
-        if split is None or self.get(key_of(statement), catalog) is not None:
+        key = key_of(statement)
+        split = _split(statement, key[0])
+        if split is None or self.get(key, catalog) is not None:
             return False
         shape = self._shape_of(split)
         last = shape.template

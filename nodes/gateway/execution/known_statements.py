@@ -27,7 +27,6 @@ from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS,
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task
-from nodes.lru import LruCache
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally
@@ -49,7 +48,6 @@ KNOWN_BYTES = 64 << 20
 STATEMENT_BYTES = 4_000
 BYTES_PER_CHARACTER = 8
 BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
-MAX_BEGINNINGS = 1_000
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
 
 
@@ -128,7 +126,8 @@ class KnownStatements:
         self._catalog_version = -1
         self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
         self._read_beginnings: set[str] = set()  # the same for the reads alone
-        self._known: LruCache[object, KnownStatement] = LruCache(KNOWN_BYTES)  # by scope, and by the text or its shape
+        self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
+        self._used_bytes = 0
 
     def find(
         self,
@@ -180,9 +179,10 @@ class KnownStatements:
         bound by the positions of their literals, so both must have the same ones.
         """
         catalog = self._gateway.catalog
-        if self._catalog_version != catalog.version or len(self._beginnings) > MAX_BEGINNINGS:
+        if self._catalog_version != catalog.version or self._used_bytes > KNOWN_BYTES:
             self._catalog_version = catalog.version
-            self._known = LruCache(KNOWN_BYTES)
+            self._used_bytes = 0
+            self._known.clear()
             self._beginnings.clear()
             self._read_beginnings.clear()
         sql = without_comments(sql)
@@ -205,8 +205,9 @@ class KnownStatements:
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
         key = sql if binder.plan.template is None else _shape_of(text)
-        known = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
-        self._known.put((scope, key), known, STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql))
+        if (scope, key) not in self._known:
+            self._used_bytes += STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql)
+        self._known[scope, key] = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
 
     def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
         """Returns the statement's plan, and that plan bound.

@@ -35,6 +35,14 @@ def test_a_new_comment_needs_no_new_plan(local_cluster, connection):
     assert planned(local_cluster) == before
 
 
+def test_a_text_that_is_described_and_then_run_is_planned_once(local_cluster, connection):
+    before = planned(local_cluster)
+    connection.pgconn.prepare(b"described", b"SELECT /* first */ body AS once FROM notes WHERE id = $1")
+    assert connection.pgconn.describe_prepared(b"described").nfields == 1
+    assert connection.pgconn.exec_prepared(b"described", [b"3"]).get_value(0, 0) == b"/* 3 */"
+    assert planned(local_cluster) == before + 1
+
+
 def test_the_activity_shows_the_comment_of_a_known_statement(server, connection):
     for number in range(3):
         text = f"/* first={number} */ SELECT /* task={number} */ id, body FROM notes WHERE id = {number}"
