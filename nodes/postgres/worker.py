@@ -295,8 +295,8 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
         """Does what `PlanCache.find` does in this worker's cache, and has PostgreSQL analyse a text that it lacks."""
         statement = self.statements[number]
         plans = process.plans
-        if (found := plans.find(statement, database.entries)) is not None:
-            return found
+        if (cached := plans.find(statement, database.entries)) is not None:
+            return cached
         # The node asks for no template if it has one, but a long text may have too many values for its event loop.
         is_long = len(statement.sql) > 2 * MAX_ELEMENTS
         wants_template = number in self.templates or (is_long and plans.wants_template(statement, database.entries))

@@ -215,11 +215,11 @@ class KnownStatements:
         Returns None unless the plan is cached, and the role may run it.
         """
         gateway = self._gateway
-        found = gateway.statements.plans.find(statement, gateway.catalog)
-        if found is None:
+        cached = gateway.statements.plans.find(statement, gateway.catalog)
+        if cached is None:
             return None
-        bound_statements = prepare(1, [found].__getitem__, gateway.host.shards, 0).bound_statements
-        return (found[1], bound_statements[0]) if bound_statements else None
+        bound_statements = prepare(1, [cached].__getitem__, gateway.host.shards, 0).bound_statements
+        return (cached[1], bound_statements[0]) if bound_statements else None
 
 
 def _shape_of(text: SplitText) -> tuple[str, ...]:

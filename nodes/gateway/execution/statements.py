@@ -370,11 +370,11 @@ class StatementProcessor:
         planned: list[tuple[Statement, Binder]] = []
         parameters = 0
         for original in statements:
-            found = plans.find(original, catalog)
-            if found is None or has_long_values(found[0]):
+            cached = plans.find(original, catalog)
+            if cached is None or has_long_values(cached[0]):
                 return None
-            planned.append(found)
-            statement, binder = found
+            planned.append(cached)
+            statement, binder = cached
             parameters += len(statement.params) + (_elements(statement, binder) if binder.has_lists else 0)
             if parameters > MAX_PARAMETERS:
                 return None

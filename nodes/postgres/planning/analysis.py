@@ -242,7 +242,7 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
         or (in_pages and plan.kind == PlanKind.SELECT)
         or _may_use_index(database, plan, table, query)
     ):
-        searches = _plan_gathered(database, plan, stmt.sql, referenced, in_pages)
+        searches = _plan_gathered(database, typed)
         searches.filters_by_calls = bool(searches.has_effects or searches.sequences) and filters_by_calls(
             database, query
         )
@@ -681,12 +681,14 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
     return statement
 
 
-def _plan_gathered(
-    database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool
-) -> GatherPlan:
+def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement) -> GatherPlan:
     """Sets `plan.gathered`, and the entries that it relies on. A plan with pushdown stays as it is, unless gathering
     uses an index or the statement runs `in_pages`. It returns the gathered plan in either case.
     """
+    plan = typed.plan
+    sql = typed.stmt.sql
+    loaded = typed.referenced
+    in_pages = typed.in_pages
     statement = _generic_plan(database, sql, loaded)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database.names)
@@ -717,7 +719,7 @@ def _plan_gathered(
     plan.entries = list({entry.name: (entry.name, entry.id, entry.version) for entry in used}.values())
     plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
     plan.changed += [entry.name for entry, count in gathered.sequences if count]
-    if planner.reads_catalogs or database.reads_catalogs(text.identifiers_in(sql), loaded):
+    if planner.reads_catalogs or database.reads_catalogs(typed.identifiers, loaded):
         plan.catalog = database.entries.version
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == EntryKind.VIEW)

@@ -67,7 +67,7 @@ class Candidate(NamedTuple):
 
     `literal` is its number among the text's literals. If each value of an IN list gets a parameter of its own,
     `element` is its number in the list, and otherwise -1. `node` is what the parameter replaces in the tree, and
-    `expression` includes the casts around that. For a whole list, both are the node of IN.
+    `expression` includes the casts or the operators around that. For a whole list, both are the node of IN.
     """
 
     literal: int
@@ -92,15 +92,24 @@ class _Path(NamedTuple):
             path = path.parent
 
 
-def translated(database: EmbeddedDatabase, candidate: Candidate, number: int) -> TypedExpr:
-    """Returns the candidate's expression over the parameter with this number. Raises Untranslatable."""
+def translated(database: EmbeddedDatabase, expression: Node, parameters: list[tuple[Candidate, int]]) -> TypedExpr:
+    """Returns an expression of constants, with the parameters of these numbers for the candidates. Raises
+    Untranslatable.
+    """
+    by_node = {id(candidate.node): (candidate.type, number) for candidate, number in parameters}
+
+    def override(node: Node) -> TypedExpr | None:
+        if node[""] == "PARAM":
+            raise Untranslatable  # `Template.casts` does not get the client's parameters
+        type, number = by_node.get(id(node), ("", 0))
+        return TypedExpr(type.removesuffix("[]"), f"?{number}") if number else None
+
     scope = Scope(database.names, None, -1)
-    parameter = TypedExpr(candidate.type.removesuffix("[]"), f"?{number}")
-    scope.override = lambda node: parameter if node is candidate.node else None
-    expression = scope.element_of(candidate.expression, scope.translate)
-    if expression.may_fail and candidate.type.endswith("[]"):
+    scope.override = override
+    result = scope.element_of(expression, scope.translate)
+    if result.may_fail and any(type.endswith("[]") for type, _ in by_node.values()):
         raise Untranslatable  # `Template.casts` has only single values
-    return expression
+    return result
 
 
 class CandidateFinder:
@@ -167,12 +176,12 @@ class CandidateFinder:
     def _choose(self, paths: list[_Path]) -> None:
         """Sets the candidates and the ties. Literals that must stay equal become parameters together, or not at all."""
         occurrences = Counter([self._by_location[path.node["location"]] for path in paths])
-        found: dict[int, list[Candidate]] = {}
+        by_literal: dict[int, list[Candidate]] = {}
         in_alternatives = set()
         for path in paths:
             at = self._by_location[path.node["location"]]
             if not self._may_be_merged_with_effects(path):
-                found.setdefault(at, []).extend(
+                by_literal.setdefault(at, []).extend(
                     self._of_list(path, at) if self._split.is_list(at) else self._of(path, at)
                 )
             if _is_in_alternative(path):
@@ -181,7 +190,7 @@ class CandidateFinder:
             # PostgreSQL takes a condition out of an OR if all its branches have it, and may then use an index.
             is_tied = not occurrences.keys() >= set(group) or in_alternatives.issuperset(group)
             for members in [group] if is_tied else [[at] for at in group]:
-                candidates = [candidate for at in members for candidate in found.get(at, ())]
+                candidates = [candidate for at in members for candidate in by_literal.get(at, ())]
                 count = len([candidate for candidate in candidates if candidate.element <= 0])
                 types = {(candidate.element, candidate.type) for candidate in candidates}
                 if candidates and count == sum([occurrences[at] for at in members]) and len(types) == len(dict(types)):
@@ -226,11 +235,21 @@ class CandidateFinder:
         risk = self._risk(folded)
         if risk is None or (is_long_array and folded.parent and folded.parent.node[""] == "RANGETBLFUNCTION"):
             return []
-        if self._names.times.zone and candidate.type.startswith(("DATE", "TIME")) and constant is not path.node:
-            risk = Risk.FOLDING  # `translated` does not know the zone
-        if not self._has_safe_casts(candidate, _is_assigned(path)) or (
-            folded is not path and not self._is_unnested(path)
+        if (
+            folded is not path
+            and _is_assigned(folded)
+            and folded.node[""] != "ARRAYEXPR"
+            and candidate.type != INTERVAL
         ):
+            # As in `VALUES (1000 + 7)`. Binding computes the whole value first, as it does a cast.
+            candidate = candidate._replace(expression=folded.node)
+            risk = Risk.ACCESS_PATH
+        elif folded is not path and not self._is_unnested(path):
+            risk = Risk.FOLDING
+        is_converted = constant is not candidate.expression
+        if self._names.times.zone and candidate.type.startswith(("DATE", "TIME")) and is_converted:
+            risk = Risk.FOLDING  # `translated` does not know the zone
+        if not self._has_safe_casts(candidate, _is_assigned(folded)):
             risk = Risk.FOLDING
         return [candidate._replace(risk=risk)]
 
@@ -267,7 +286,7 @@ class CandidateFinder:
         Elsewhere it would change the order in which the engine tests conditions.
         """
         try:
-            return not translated(self._database, candidate, 1).may_fail or is_assigned
+            return not translated(self._database, candidate.expression, [(candidate, 1)]).may_fail or is_assigned
         except Untranslatable:
             return False
 

@@ -107,7 +107,11 @@ class _TemplateMaker:
         finder = CandidateFinder(self._database, self._split, typed.query)
         self._ties = finder.ties
         # A long list may only be an array, because the analysed text lacks most of its values.
-        return [each for each in finder.candidates if each.element < 0 or not self._whole.is_long(each.literal)]
+        return [
+            candidate
+            for candidate in finder.candidates
+            if candidate.element < 0 or not self._whole.is_long(candidate.literal)
+        ]
 
     def _is_good(self, plan: Plan, risk: Risk) -> bool:
         """Returns whether a template may stand for the own plan (rule 3). `risk` is the highest of its candidates."""
@@ -124,7 +128,7 @@ class _TemplateMaker:
         database = self._database
         typed = self._typed
         before = len(typed.plan.parameters)
-        types = dict(sorted([((each.literal, each.element), each.type) for each in candidates]))
+        types = dict(sorted([((candidate.literal, candidate.element), candidate.type) for candidate in candidates]))
         numbers = {place: number for number, place in enumerate(types, before + 1)}
         ties = {at: first for at, first in self._ties.items() if (first, -1) in types or (first, 0) in types}
         sql = self._split.with_parameters({place: f"(${numbers[place]}::{types[place]})" for place in types}, ties)
@@ -136,7 +140,10 @@ class _TemplateMaker:
         ]
         try:
             plan, query = describe(database, sql)
-            expected = {id(each.node): (str(numbers[each.literal, each.element]), each.type) for each in candidates}
+            expected = {
+                id(candidate.node): (str(numbers[candidate.literal, candidate.element]), candidate.type)
+                for candidate in candidates
+            }
             if plan.parameters != [*typed.plan.parameters, *types.values()] or plan.columns != typed.plan.columns:
                 return None
             if not _is_same_tree(typed.query, query, _comparing_parameters(database, expected)):
@@ -148,11 +155,12 @@ class _TemplateMaker:
             return None
         finally:
             database.names.literals = []
-        casts = [
-            translated(database, each, numbers[each.literal, each.element] - before)
-            for each in candidates
-            if each.risk != Risk.FOLDING and each.node is not each.expression
-        ]
+        by_expression: dict[int, list[tuple[Candidate, int]]] = {}
+        for candidate in candidates:
+            if candidate.risk != Risk.FOLDING and candidate.node is not candidate.expression:
+                number = numbers[candidate.literal, candidate.element] - before
+                by_expression.setdefault(id(candidate.expression), []).append((candidate, number))
+        casts = [translated(database, within[0][0].expression, within) for within in by_expression.values()]
         failing = shard_sql(", ".join([cast.sql for cast in casts if cast.may_fail]))
         lengths = {at: element + 1 for at, element in types if element >= 0}
         plan.template = Template([at for at, _ in types], failing, ties, lengths)

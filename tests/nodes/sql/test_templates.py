@@ -150,6 +150,8 @@ CASES = [
     ("SELECT md5(s), 10 / @ AS part FROM t WHERE id = 99", "1|2|0", ""),
     ("SELECT id FROM t WHERE id = 1 AND to_tsvector(coalesce(@, '')) @@ to_tsquery(s)", "'s1'|'s2 s3'", ""),
     ("INSERT INTO visits (s, tags) VALUES (@, '{a}'::varchar(3)[]) RETURNING tags::text", "'a'|'b'", ""),
+    ("INSERT INTO prices VALUES (1000 + @) RETURNING *", "1|2", "2147483647"),
+    ("UPDATE t SET a = 10 / @ + 1 WHERE id = 99", "1|2", "0"),
     ("SELECT * FROM coalesce(@, 2) AS c", "1|3", ""),
     ("SELECT (SELECT max(rank) FROM jobs WHERE t_id = t.id) > @ FROM t WHERE id = 3", "1|5", ""),
     (
