@@ -116,7 +116,8 @@ def _is_served(stored: IndexedTable, wanted: TableDef, row_filter: RowFilter) ->
     """
     new = access_paths.index_path(wanted, stored.table, row_filter)
     assert new is not None, "a wanted index is not partial"
-    paths = [access_paths.index_path(index, stored.table, row_filter) for index in stored.indexes]
+    ordinary = [index for index in stored.indexes if not index.is_inverted]
+    paths = [access_paths.index_path(index, stored.table, row_filter) for index in ordinary]
     for path in [access_paths.table_path(stored.table, row_filter), *paths]:
         if path is None or not path.is_usable(row_filter):
             continue
@@ -139,7 +140,8 @@ def _may_get_advice(table: TableDef, scan: Scan) -> bool:
     if table.id == CATALOG_TABLE or temporary.schema_of(table.name) or scan.wait == WaitPolicy.SKIP_LOCKED:
         return False
     # NOT LIKE keeps most rows, like the other conditions that no index serves.
-    return not scan.has_like
+    # With `tokens`, an inverted index serves the search.
+    return not scan.has_like and scan.tokens is None
 
 
 def _keys(table: TableDef, equal: list[EqualityFilter], row_filter: RowFilter) -> list[_Key]:
