@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from itertools import pairwise
 from sys import getsizeof
 from typing import Any, NamedTuple
 
@@ -168,7 +169,7 @@ def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
     a text of over MAX_CHARACTERS, which only a worker should split.
     """
     is_long = len(text) > MAX_CHARACTERS
-    parts = split_statements(text, MAX_CHARACTERS if is_long else 0)
+    parts = split_statements(text, MAX_CHARACTERS if is_long else 0, skips_lists=True)
     if len(parts) > MAX_COMMANDS:
         raise TooLarge(f"a query has at most {MAX_COMMANDS} statements: send them in several")
     commands = tuple([_long_command(text, part) if is_long else _command(text, part, 0, may_parse) for part in parts])
@@ -278,7 +279,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
     start = tokens[0].start
     keywords = [token.text for token in tokens]
     sql = text[start : tokens[-1].end]
-    syntax = by_keywords(keywords) or _parsed(sql, keywords, offset + start, may_parse)
+    syntax = by_keywords(keywords) or _parsed(sql, tokens, offset + start, may_parse)
     kind = syntax.kind
     tag = syntax.tag
     calls_session = (
@@ -320,12 +321,22 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
     )
 
 
-def _parsed(sql: str, keywords: list[str], start: int, may_parse: bool) -> Syntax:
-    """Asks the parser about a statement that begins at `start` in the client's text."""
+def _parsed(sql: str, tokens: Sequence[Token], start: int, may_parse: bool) -> Syntax:
+    """Asks the parser about a statement that begins at `start` in the client's text.
+
+    It gets blanks for the values of long lists, which the `tokens` lack.
+    """
     if not may_parse:
         raise NeedsParser
+    first = tokens[0].start
+    pieces = []
+    end = 0
+    for token, following in pairwise(tokens):
+        if token.text == "(" and following.start > token.end:
+            pieces += [sql[end : token.end - first], " " * (following.start - token.end)]
+            end = following.start - first
     try:
-        return syntax_of(sql, keywords)
+        return syntax_of("".join(pieces) + sql[end:], [token.text for token in tokens])
     except BadRequest as error:
         error.info.detail["position"] += start
         raise
@@ -351,8 +362,8 @@ def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
         pieces += [text[end : token.start], f" ${count + len(literals)} "]
         end = token.end
     sql = "".join(pieces) + text[end : tokens[-1].end]
-    command = _command(sql, tokenize(sql), tokens[0].start)
-    if literals and (command.tokens or command.kind == CommandKind.DDL):
+    command = _command(sql, tokenize(sql, skips_lists=True), tokens[0].start)
+    if (literals or len(sql) > MAX_CHARACTERS) and (command.tokens or command.kind == CommandKind.DDL):
         raise TooLarge(f"a query with this command has at most {MAX_CHARACTERS} characters")
     # The client must see only its own parameters.
     placeholders = tuple([placeholder for placeholder in command.placeholders if int(placeholder.text[1:]) <= count])

@@ -53,6 +53,8 @@ _LIST_ITEMS = ("-?[0-9]{1,19}+", PLAIN_STRING, f"{PLAIN_STRING}::uuid")
 _LIST = re.compile("(?:" + "|".join([rf"{item}(?:,[ \n]*+{item})++" for item in _LIST_ITEMS]) + r")(?=[ \n]*+\))")
 _ROW_LIST = re.compile("(?:" + "|".join([rf"{item}(?:\), \( ?{item})++" for item in _LIST_ITEMS]) + r")(?=\)\))")
 IN_LIST_START = re.compile(r"(?<![\w$])(?P<negated>NOT )?IN ?\((?P<row>\(?)[ \n]*\Z", re.I)
+# This matches the values of a long IN list except for the last one, if they are integers, short strings or UUIDs.
+_LONG_LIST = re.compile(r"(?:[ \n]*+(?:-?[0-9]{1,19}+|(?:'[^']{0,200}+'){1,9}+(?:::uuid)?),){1000,}+")
 _COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
 _LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
 
@@ -74,12 +76,14 @@ def is_long_string(text: str) -> bool:
     return len(text) > LONG_STRING and is_string(text)
 
 
-def tokenize(sql: str, max_length: int = 0) -> list[Token]:
+def tokenize(sql: str, max_length: int = 0, skips_lists: bool = False) -> list[Token]:
     """Returns the tokens, without spaces and comments.
 
     Unless `max_length` is 0, it raises TooLarge if the text has more characters than that without its long strings.
+    If it `skips_lists`, it may leave out the values of a long IN list but the last one, which do not count either.
     """
-    return list(_tokens_of(sql) if len(sql) <= MAX_REMEMBERED and not max_length else scan(sql, max_length))
+    is_remembered = len(sql) <= MAX_REMEMBERED and not max_length
+    return list(_tokens_of(sql) if is_remembered else scan(sql, max_length, skips_lists))
 
 
 @lru_cache(maxsize=2)  # the steps of one analysis look at the same text
@@ -87,7 +91,7 @@ def _tokens_of(sql: str) -> tuple[Token, ...]:
     return tuple(scan(sql))
 
 
-def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
+def scan(sql: str, max_length: int = 0, skips_lists: bool = False) -> Iterator[Token]:
     """Yields the tokens of `tokenize` one by one, so that a caller can stop early in a long text."""
     position = 0
     limit = max_length or len(sql)
@@ -101,6 +105,9 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
             yield tuple.__new__(Token, (folded, position - len(text), position))
             if max_length and len(text) > LONG_STRING and is_long_string(text):
                 limit += len(text)
+            elif skips_lists and text == "(" and (end := _end_of_long_list(sql, position)):
+                limit += end - position
+                position = end
         elif match["comment"]:
             comment_depth = 1
         # Block comments nest, so their edges are counted. The end of the text closes them all.
@@ -110,6 +117,12 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
         if position > limit:
             message = f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
             raise TooLarge(message)
+
+
+def _end_of_long_list(sql: str, position: int) -> int:
+    """Returns where the last value begins of a long IN list whose parenthesis ends at `position`, or else 0."""
+    values = _LONG_LIST.match(sql, position)
+    return values.end() if values and IN_LIST_START.search(sql, max(0, position - len("NOT IN (")), position) else 0
 
 
 @lru_cache(maxsize=8)  # a session and then the gateway look at the same text
@@ -148,9 +161,9 @@ def is_number(text: str) -> bool:
     return text.removeprefix(".")[:1].isdigit()
 
 
-def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:
-    """Returns the tokens of each statement that is not empty. `max_length` is as for `tokenize`."""
-    tokens = tokenize(script, max_length)
+def split_statements(script: str, max_length: int = 0, skips_lists: bool = False) -> list[list[Token]]:
+    """Returns the tokens of each statement that is not empty. The other arguments are as for `tokenize`."""
+    tokens = tokenize(script, max_length, skips_lists)
     ends = statement_ends(tokens)
     parts = [tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True)]
     return [part for part in parts if part]

@@ -32,7 +32,7 @@ from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.postgres.worker import PlanStatements
-from nodes.sql.binding import LONG_KEY, Binder
+from nodes.sql.binding import LONG_KEY, Binder, check_parameter_count
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.costs import StatisticsSource
@@ -323,6 +323,8 @@ class StatementProcessor:
         private: PrivateCatalog | None,
     ) -> PreparedRequest:
         """Has a worker plan and bind the statements, and caches the plans that it returns."""
+        for number, statement in enumerate(statements):
+            check_parameter_count(len(statement.params), number)
         work = PlanStatements(statements, self._host.shards, now_us, catalog_ts)
         plans, catalog = self._plans_for(private)
         if private is not None:

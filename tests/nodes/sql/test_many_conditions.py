@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 import pytest
+from psycopg import errors
 
 from nodes.pgwire import commands
-from nodes.sql.text import MAX_PARAMETERS
-from tests.nodes.sql.differential import difference
+from nodes.sql.text import MAX_LENGTH, MAX_PARAMETERS
+from tests.nodes.sql.differential import difference, store
 from tests.support.tiers import long
 from txstore.errors import TooLarge
 
@@ -77,3 +80,34 @@ def test_the_limit_on_parameters_is_named(tables, count):
     sql = f"SELECT 1 IN ({','.join(f'${number + 1}' for number in range(count))})"
     with pytest.raises(TooLarge, match=f"at most {MAX_PARAMETERS} parameters"):
         commands.split(sql)
+    with pytest.raises(TooLarge, match=f"at most {MAX_PARAMETERS} parameters"):
+        tables.ours.execute(sql, [0] * count)
+
+
+@pytest.fixture(scope="module")
+def session():
+    """Has its own node, because an SQL server leaves its tables and roles there."""
+    with store() as ours, ours.sql_server().connect() as connection:
+        connection.execute("CREATE TABLE t (id int PRIMARY KEY, name varchar(99), token uuid UNIQUE)")
+        connection.execute(
+            "INSERT INTO t SELECT i, repeat('x', 30) || i, lpad(to_hex(i), 32, '0')::uuid FROM generate_series(1, 9) i"
+        )
+        yield connection
+
+
+@pytest.mark.parametrize("count", [30_000, long(100_000)])
+def test_a_long_list_does_not_count_towards_the_length_of_a_query(session, count):
+    tokens = ", ".join(f"'{UUID(int=number)}'::uuid" for number in range(3, count))
+    names = ", ".join(f"'{'x' * 30}{number}'" for number in range(3, count))
+    assert min(len(tokens), len(names)) > MAX_LENGTH
+    assert session.execute(f"SELECT count(*) FROM t WHERE token IN ({tokens})").fetchall() == [(7,)]
+    assert session.execute(f"SELECT id FROM t WHERE name NOT IN ({names}) AND id > 1 FOR SHARE").fetchall() == [(2,)]
+    with pytest.raises(errors.ProgramLimitExceeded, match=f"{MAX_LENGTH} characters"):
+        session.execute(f"SELECT ARRAY[{tokens}]")
+
+
+def test_a_cursor_and_a_prepared_statement_keep_all_values_of_a_long_list(session):
+    query = f"SELECT id FROM t WHERE id IN ({', '.join(map(str, range(8, 2_000)))}) ORDER BY 1"
+    session.execute(f"PREPARE listed AS {query}; DECLARE listed CURSOR WITH HOLD FOR {query}")
+    for sql in ("EXECUTE listed", "FETCH ALL listed"):
+        assert session.execute(sql).fetchall() == [(8,), (9,)]
