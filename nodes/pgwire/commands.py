@@ -19,11 +19,11 @@ import msgspec
 from nodes.grammar import Syntax, by_keywords, syntax_of
 from nodes.lru import LruCache
 from nodes.pgwire.errors import sql_error
-from nodes.sql.binding import check_parameter_count
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.comments import uncommented, without_comments
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
+from txstore.protocol.limits import check_parameter_count
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
 MAX_COMMENT_CHARACTERS = 1_000  # a command keeps this much of its leading comment

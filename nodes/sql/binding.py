@@ -36,12 +36,12 @@ from nodes.sql.plan import (
 )
 from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, TableDef
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
 from nodes.sql.values.text_format import is_small_number, reader
 from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
+from txstore.protocol.limits import MAX_PARAMETERS
 from txstore.protocol.requests import Description, Params, TimeSettings, Value
 
 MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks a shorter key prefix, or the whole table, instead
@@ -65,13 +65,6 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
     history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
     return f"({current} UNION ALL {history})"
-
-
-def check_parameter_count(count: int, statement: int = -1) -> None:
-    """Raises TooLarge if the statement with this number has more parameters than the engine takes."""
-    if count > MAX_PARAMETERS:
-        message = f"a statement has at most {MAX_PARAMETERS} parameters: pass many values as one array"
-        raise TooLarge(message, statement=statement)
 
 
 class ParameterEncoder:

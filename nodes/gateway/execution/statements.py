@@ -32,7 +32,7 @@ from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.postgres.worker import PlanStatements
-from nodes.sql.binding import LONG_KEY, Binder, check_parameter_count
+from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.costs import StatisticsSource
@@ -48,6 +48,7 @@ from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError, Unavailable, internal_error
 from txstore.protocol import applications, ids
+from txstore.protocol.limits import check_parameter_count
 from txstore.protocol.requests import Results, Statement
 
 MAX_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms

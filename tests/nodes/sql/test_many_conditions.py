@@ -107,7 +107,7 @@ def test_a_long_list_does_not_count_towards_the_length_of_a_query(session, count
 
 
 def test_a_cursor_and_a_prepared_statement_keep_all_values_of_a_long_list(session):
-    query = f"SELECT id FROM t WHERE id IN ({', '.join(map(str, range(8, 2_000)))}) ORDER BY 1"
+    query = f"SELECT id FROM t WHERE id IN ({', '.join(map(str, range(8, 12_000)))}) ORDER BY 1"
     session.execute(f"PREPARE listed AS {query}; DECLARE listed CURSOR WITH HOLD FOR {query}")
     for sql in ("EXECUTE listed", "FETCH ALL listed"):
         assert session.execute(sql).fetchall() == [(8,), (9,)]
