@@ -21,6 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -42,6 +43,7 @@ from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
+from nodes.postgres.planning.expressions import EmbeddedExpressions
 from nodes.postgres.planning.filtering import filters_by_calls
 from nodes.postgres.planning.money import refuse_foreign_money
 from nodes.postgres.planning.time_input import time_input_of
@@ -53,6 +55,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, finds_all_rows_by_filter, uses_index, without_ddl
 from nodes.sql.gather.scans import scan_by_keys, scan_of_write
+from nodes.sql.gather.token_conditions import needs_search
 from nodes.sql.index_advice import wanted_indexes
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import generic_text, normalized
@@ -117,7 +120,8 @@ _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", 
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
 _INDEXED = """SELECT txstore_indexed(i), NOT indimmediate OR indexprs IS NOT NULL OR indpred IS NOT NULL
     OR amname NOT IN ('btree', 'hash') AND txstore_index_validates(i)
-FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam WHERE indrelid = {}"""
+FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam WHERE indrelid = {}
+    AND relname <> ALL(ARRAY[{}]::name[])"""
 
 
 class TypedStatement(NamedTuple):
@@ -600,7 +604,7 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
 
 def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, query: Node) -> bool:
     """Returns whether an index of the table may refuse a value that the statement writes. The shards keep nothing for
-    INCLUDE or for an index such as GIN, so only PostgreSQL would notice.
+    INCLUDE or for an index such as GiST, so only PostgreSQL would notice.
     """
     parts = database.entries.parts(table)
     has_only_key = all(part.short_name == table.key_name and "INCLUDE" not in part.script for part in parts)
@@ -669,10 +673,13 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
     return _explain(database, retargeted, "".join(indexes))
 
 
-def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
-    """Has PostgreSQL plan the text after running `ddl`, rolls back, and returns the plan's tree."""
+def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "", is_own: bool = False) -> Node:
+    """Has PostgreSQL plan the text after running `ddl`, rolls back, and returns the plan's tree. A text that `is_own`
+    gets neither the client's role nor its settings.
+    """
     connection = database.connection
-    connection.send(_PRINTING.format(ddl + enter_sql(database, database.names.times), _PLAIN_PLAN, "plan"))
+    context = "" if is_own else enter_sql(database, database.names.times)
+    connection.send(_PRINTING.format(ddl + context, _PLAIN_PLAN, "plan"))
     try:
         connection.run(_EXPLAIN + sql)
         statement: Node = tree.parse(connection.trees[-1])
@@ -697,7 +704,8 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement) -> GatherP
     gather_plan.reads_estimates = _reads_estimates(database, sql, statement)
     gather_plan.has_effects = gather_plan.reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called))
     gather_plan.time_input = time_input_of(database, statement)
-    planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
+    source = EmbeddedExpressions(database, partial(_explain, database, is_own=True))
+    planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained, source)
     gathered = planner.plan
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return gathered
@@ -747,6 +755,8 @@ def _bind_in_advance(
     """Sets `gathered.inline_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise it leaves
     that None, or raises Untranslatable. `table` is the first one of the query.
     """
+    if needs_search(gathered):
+        return
     planner = InlinePlanner(query, gathered, database.entry_of, database.names)
     entries = database.entries
     refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
@@ -765,7 +775,10 @@ def _bind_in_advance(
     if plan.kind != PlanKind.DELETE and (is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table)):
         return
     indexed = IndexedColumns(set(table.primary_key), set())
-    for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"])):
+    # An inline INSERT checks the values for inverted indexes itself (inline/writes.py).
+    left_out = [index for index in entries.indexes(table) if index.is_inverted and plan.kind == PlanKind.INSERT]
+    inverted = ", ".join([quote_literal(index.short_name) for index in left_out])
+    for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"], inverted)):
         columns = indexed.opaque if is_opaque == "t" else indexed.sized
         columns.add(table.visible[int(number) - 1])
     if plan.kind == PlanKind.UPDATE and plan.pushdown is None:

@@ -525,4 +525,5 @@ def test_a_search_in_a_cached_table_uses_its_gin_index(client):
     client.execute("UPDATE account SET bytes = repeat('x', 1000)::bytea")
     client.execute("CREATE INDEX by_data ON account USING gin (data)")
     wait_for_cache(client)
-    assert "Index Scan on by_data" in explain(client, "SELECT id FROM account WHERE data @> '[77]'")
+    # The shards do not search by JSON paths.
+    assert "Index Scan on by_data" in explain(client, "SELECT id FROM account WHERE data @@ '$[*] == 77'")
