@@ -116,15 +116,21 @@ def explained_tour(drivers: list[Driver], flows: list[str], tour: int) -> list[R
         runs = [driver.run(flow, tour, prefix) for driver, prefix in zip(drivers, rows_read.EXPLAINS, strict=True)]
         if problem := _failure(runs):
             results.append(RowsRead(flow, "", None, 0, "", f"the flow failed {problem}"))
-        peers = {explained.form: explained for explained in runs[1].explained}
-        for ours in runs[0].explained:
-            theirs = peers.get(ours.form)
+        for ours, theirs in paired(runs[0].explained, runs[1].explained):
             if theirs is None or ours.error or theirs.error:
                 error = ours.error or (theirs.error if theirs else "only txstore got it")
                 results.append(RowsRead(flow, ours.sql, None, 0, "", error))
             else:
                 results.append(RowsRead.of(flow, ours.sql, ours.plan, theirs.plan))
     return results
+
+
+def paired(ours: list[Explained], theirs: list[Explained]) -> list[tuple[Explained, Explained | None]]:
+    """Pairs statements by their forms, and the rest by their order, because an unordered set may shape a UNION."""
+    peers = {explained.form: explained for explained in theirs}
+    own_forms = {explained.form for explained in ours}
+    rest = (explained for explained in theirs if explained.form not in own_forms)
+    return [(explained, peers.get(explained.form) or next(rest, None)) for explained in ours]
 
 
 def _failure(runs: list[FlowRun]) -> str:

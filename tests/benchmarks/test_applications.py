@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from benchmarks import rows_read
-from benchmarks.applications import figures, responses
+from benchmarks.applications import figures, responses, tours
 from benchmarks.applications.figures import FlowFigures
 from benchmarks.applications.shared.statement_forms import form_of, has_table
 from benchmarks.rows_read import RowsRead
@@ -90,3 +90,11 @@ def test_a_release_without_counters_has_no_plan_hits() -> None:
     flows = [FlowFigures("list", [(2, 1), (2, 1)])]
     assert "plan_hits" not in figures.summary(flows)
     assert "plan" not in figures.report("shop", flows)
+
+
+def test_statements_whose_forms_differ_between_the_sides_are_paired_in_their_order() -> None:
+    def explained(*forms: str) -> list[tours.Explained]:
+        return [tours.Explained(form, form, {}, "") for form in forms]
+
+    pairs = tours.paired(explained("a UNION b", "c", "d"), explained("c", "b UNION a"))
+    assert [theirs and theirs.form for _, theirs in pairs] == ["b UNION a", "c", None]
