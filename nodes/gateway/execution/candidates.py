@@ -93,7 +93,7 @@ class CandidateFinder:
         answers = iter(await self._reads.fetch(plans))
         candidates = Candidates(plans[0].table, [])
         for union in unions:
-            found = [next(answers) for _ in union]
-            if not any(fetched.is_truncated for fetched in found):
-                candidates.entries.append([piece for fetched in found for piece in fetched.packed])
+            results = [next(answers) for _ in union]
+            if not any(fetched.is_truncated for fetched in results):
+                candidates.entries.append([piece for fetched in results for piece in fetched.packed])
         return candidates

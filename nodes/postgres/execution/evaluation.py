@@ -704,9 +704,7 @@ def _without_kept_tokens(
     """
     groups = [removed, added]
     for at in [at for at, index in enumerate(stored.indexes) if index.is_inverted and removed and added]:
-        indexed = [
-            [(rows.key_of(stored.table, each.row), *(each.keys[at] or ())) for each in group] for group in groups
-        ]
+        indexed = [[(rows.key_of(stored.table, row.row), *(row.keys[at] or ())) for row in group] for group in groups]
         kept = set(indexed[0]).intersection(indexed[1])
         groups = [
             [

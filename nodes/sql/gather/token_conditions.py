@@ -117,8 +117,8 @@ class TokenSearchPlanner:
         return TokenSearch(condition, f"SELECT {', '.join(items)}", list(parameters))
 
     def _all_of(self, parts: Sequence[Node], depth: int) -> TokenCondition | None:
-        found = [condition for part in parts for condition in self._conditions(part, depth)]
-        return TokenCondition(TokenOperator.AND, found) if found else None
+        implied = [condition for part in parts for condition in self._conditions(part, depth)]
+        return TokenCondition(TokenOperator.AND, implied) if implied else None
 
     def _conditions(self, part: Node, depth: int) -> Iterator[TokenCondition]:
         """Yields conditions that all follow from `part`."""

@@ -127,8 +127,10 @@ class QueryBuilder:
             for number, piece in enumerate(pieces[:MAX_PATTERN_PIECES])
             for neighbour in (("", "qq", "zz") if piece else ())
         ]
-        found = [set(tokens.of_trigrams(array)) for array in self._trigrams(texts)] if texts else []
-        return sorted({token for at in range(0, len(found), 3) for token in set.intersection(*found[at : at + 3])})
+        trigrams = [set(tokens.of_trigrams(array)) for array in self._trigrams(texts)] if texts else []
+        return sorted(
+            {token for at in range(0, len(trigrams), 3) for token in set.intersection(*trigrams[at : at + 3])}
+        )
 
     def _similar(self, condition: TokenCondition, mark: str, text: str) -> list[QueryUnion]:
         """No similarity exceeds the share of the text's trigrams that the row has too."""
@@ -178,8 +180,8 @@ def _of_tsquery(mark: str, query: str) -> str | None:
     return _any_of(list(map(_all_of, groups[0][1]))) if query else NOTHING
 
 
-def _words(mark: str, found: Iterable[str]) -> list[str]:
-    return [f'"{mark}{token}"' for token in dict.fromkeys(found)]
+def _words(mark: str, unmarked: Iterable[str]) -> list[str]:
+    return [f'"{mark}{token}"' for token in dict.fromkeys(unmarked)]
 
 
 def _all_of(expressions: Sequence[str | None]) -> str | None:

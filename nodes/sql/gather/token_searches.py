@@ -84,15 +84,15 @@ def read_plan(context: ReadContext, index: TableDef, query: TokenQuery, limit: i
     postings = f"{index.physical}__postings"
     expressions = [f'{expression} OR "{tokens.OVERFLOW}"' for expression in query.expressions]
     if query.is_plain:
-        found = f"SELECT rowid AS id FROM {postings}(?1)"
+        matching = f"SELECT rowid AS id FROM {postings}(?1)"
         params = [expressions[0], limit]
     else:
         matches = f"json_each(?1) AS expression CROSS JOIN {postings}(expression.value) AS posting"
-        found = f"SELECT posting.rowid AS id FROM {matches} GROUP BY 1 HAVING count(*) >= ?3"
+        matching = f"SELECT posting.rowid AS id FROM {matches} GROUP BY 1 HAVING count(*) >= ?3"
         params = [msgspec.json.encode(expressions).decode(), limit, query.minimum]
     pointer = ", ".join([column.sql for column in index.columns[:-2]])
     own = f"SELECT {pointer}, NULL AS digest FROM {index.physical} WHERE _ts = 0"
-    installed = f"SELECT {pointer}, NULL FROM ({found}) CROSS JOIN {index.physical}__entries USING (id)"
+    installed = f"SELECT {pointer}, NULL FROM ({matching}) CROSS JOIN {index.physical}__entries USING (id)"
     packed = f"CAST(iif(count(*) < ?2, {rows.pack_sql(index, (0,), MAX_MESSAGE_BYTES)}, '[]') AS BLOB)"
     start = f"SELECT count(*), {packed}, NULL FROM ({own} UNION ALL {installed} WHERE ended"
     fragment = Fragment(

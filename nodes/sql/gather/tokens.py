@@ -37,14 +37,14 @@ _SEPARATORS = str.maketrans({chr(code): "_" for code in range(128) if not chr(co
 
 def of_row(keys: Sequence[IndexKey], values: Sequence[Value]) -> str:
     """Returns the distinct tokens of a row whose index keys have these values, sorted and separated by spaces."""
-    found: set[str] = set()
+    distinct: set[str] = set()
     for mark, key, value in zip(KEY_MARKS, keys, values, strict=False):
         assert key.tokens is not None, "the index is inverted"
         for token in _SPLITTERS[key.tokens.kind](value) if value is not None else ():
-            found.add(mark + token)
-            if len(found) > MAX_TOKENS:
+            distinct.add(mark + token)
+            if len(distinct) > MAX_TOKENS:
                 return OVERFLOW
-    return " ".join(sorted(found))
+    return " ".join(sorted(distinct))
 
 
 def of_array(array: str) -> Iterator[str]:
