@@ -30,7 +30,7 @@ def old_request_digest(content: tuple[Any, ...]) -> bytes:
 
 
 def old_foreign_digests(statements: list[tuple[Any, ...]]) -> list[str]:
-    """Returns each version's digest of the statements for registered databases (server/databases/digests.py)."""
+    """Returns each version's digest of statements for other databases (monitoring/server/databases/digests.py)."""
     given = _with_floats(statements)
     forms = [[(*fields, *rest) for fields in given] for rest in (_FIELDS_050, _FIELDS_040)]
     return [_digest(msgspec.msgpack.encode(form)).hex() for form in forms]
