@@ -284,7 +284,8 @@ class TopN(msgspec.Struct, array_like=True):
 
     `limit` computes LIMIT and OFFSET. If `is_full_order` is False, the ORDER BY has further keys after those in
     `order`. If each row that passes the scan's filter gives one result, the gateway can skip rows and lower the OFFSET.
-    Then `offset_parameter` is the position of the parameter that is the OFFSET, and nothing else.
+    Then `offset_parameter` is the position of the parameter that is the OFFSET and nothing else, or the OFFSET is the
+    number with which the statement's text ends, from the position `offset_start` on.
     """
 
     scan: int
@@ -292,7 +293,11 @@ class TopN(msgspec.Struct, array_like=True):
     is_full_order: bool
     limit: ShardSql
     offset_parameter: int = -1
-    is_filtered_by_join: bool = False  # the filter of a joined table may discard rows of the scan
+    offset_start: int = -1
+
+    @property
+    def may_skip(self) -> bool:
+        return self.offset_parameter >= 0 or self.offset_start >= 0
 
 
 class PagedScan(msgspec.Struct, array_like=True):

@@ -126,6 +126,7 @@ class GatherExecutor:
         self._has_union = False  # `_plan` has the keys that a union of searches has found
         self._first_rows: FirstRows | None = None  # of the scan that gives the order for a LIMIT
         self._row_marks: dict[int, list[Scan]] = {}  # the scans of a snapshot whose rows need locks, by table
+        self._scan_order: list[int] = []  # of the scans whose reads have begun
         self._locked: dict[int, PackedRows] = {}  # what `_lock_marked` has locked last
         self._candidates = CandidateFinder(reads, gathered, catalog_ts)
         self._note_row_marks()
@@ -373,6 +374,7 @@ class GatherExecutor:
                     by_scan[number] = first
             planned = {number: read for number, read in planned.items() if number not in by_scan}
             numbers = list(planned)
+            self._scan_order += [number for number in numbers if number not in self._scan_order]
             plans = [await self._reads.compute(read) for read in planned.values()]
             by_scan.update(zip(numbers, await self._fetch_scans(plans), strict=True))
             # It allows twice the bytes here, because rows that several scans have found reach PostgreSQL only once.
@@ -420,6 +422,7 @@ class GatherExecutor:
         sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
         context = context_of(self._context, scan, self._reads.searches is not None)
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
+        locate.is_locking = self._reads.estimator.is_locking and not context.at_snapshot
         if scan.first_by is not None:
             locate.limit = scan.first_count
             locate.order = scan.first_by
@@ -456,8 +459,7 @@ class GatherExecutor:
         work.scanned = [len(table_rows) for table_rows in rows]
         work.marked_tables = list(self._row_marks)
         if skipped := sum([fetched.skipped for fetched in scans.values()]):
-            values = after_skipping(plan, self._gathered.values, skipped)
-            work.gathered = msgspec.structs.replace(self._gathered, values=values)
+            work.gathered = after_skipping(self._gathered, skipped)
         ranges = await self._sequence_ranges()
         has_files = False
         # It runs again while it lacks values of sequences, or rows that its changes concern.
@@ -698,6 +700,7 @@ class ExternalExecutor(GatherExecutor):
         self._checks = parent._checks
         self._spools = parent._spools
         self._ranges = parent._ranges
+        self._scan_order = parent._scan_order
         self._directory = directory_of(self._reads.user, self._gateway.statements.seed())
         self._files: list[list[str]] = [[] for _ in self._plan.tables]  # the names of each table's files
         self._complete: set[int] = set()  # the tables whose files have all their rows
@@ -737,7 +740,8 @@ class ExternalExecutor(GatherExecutor):
         It adds the rows of small ones to it, where they restrict later scans, and writes those of large ones to files.
         """
         plan = self._plan
-        order = [scan_number for scans in plan.rounds for scan_number in scans]
+        # It keeps to the order that the statistics have chosen for the try in memory, as far as that has come.
+        order = list(dict.fromkeys(self._scan_order + [number for numbers in plan.rounds for number in numbers]))
         for number in order:
             table = plan.scans[number].table
             if number in by_scan or table in self._complete:

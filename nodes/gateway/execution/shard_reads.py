@@ -149,7 +149,7 @@ class ShardReads:
         self.access = access
         self.user = user
         self.deadline = deadline
-        self.estimator = Estimator(statements.table_statistics, user)
+        self.estimator = Estimator(statements.table_statistics, user, isinstance(access, LockingAccess))
         self.log: ReadLog | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
@@ -298,7 +298,7 @@ class ShardReads:
             for (number, plan), fetched in zip(current.items(), answers, strict=True):
                 if plan.gives_up:
                     self.estimator.report(
-                        plan.table, plan.estimated_rows, sum([each.row_count for each in fetched.batches])
+                        plan.table, plan.estimated_rows, sum([batch.row_count for batch in fetched.batches])
                     )
                 if plan.gives_up and fetched.is_truncated and plan.fallback is not None:
                     pending[number] = plan.fallback

@@ -26,6 +26,7 @@ from txstore.protocol.requests import Value
 _COLUMN = r'("(?:[^"]|"")+")'
 _LITERAL = r"'(?:[^']|'')*'|\d+"
 _TEST = re.compile(rf"{_COLUMN}|\(NOT {_COLUMN}\)|\({_COLUMN} IS (NULL|0|1)\)")
+_NOT_NULL = re.compile(rf"\({_COLUMN} IS NOT NULL\)")
 _LIST = re.compile(rf"\({_COLUMN} (?:= ({_LITERAL})|IN \(((?:{_LITERAL})(?:, (?:{_LITERAL}))*)\))\)")
 _MAX_TEST_CHARACTERS = 200
 _NULL_KEY = f"x'{indexes.NULL.hex()}'"
@@ -37,7 +38,7 @@ class AccessPath:
 
     - The first `depth` keys have values. Those in `tested` get them from a condition such as `x IS NULL` or `NOT x`.
     - It `is_unique` if each combination of these values has at most one row.
-    - It `is_bounded` if a range or a pattern restricts the next key, and `skips_nulls` if that key cannot be NULL.
+    - It `is_bounded` if a range, a pattern or IS NOT NULL restricts the next key.
     - `order` is as much of the filter's order as it can sort by, in the columns of the index if it has one. It
       `is_ordered` if it finds its rows in that order, so that it can stop after the first ones.
     - `served` has the expressions and the `other_conditions` that it applies. It `is_exact` if it finds no other rows
@@ -51,7 +52,6 @@ class AccessPath:
     tested: dict[str, Value] = field(default_factory=dict)
     is_unique: bool = False
     is_bounded: bool = False
-    skips_nulls: bool = False
     order: list[SortKey] = field(default_factory=list)
     is_full_order: bool = True
     is_ordered: bool = False
@@ -123,11 +123,11 @@ def index_path(index: TableDef, table: TableDef, row_filter: RowFilter) -> Acces
     detail = indexes.detail_of(index)
     path = AccessPath(index, key_expressions(table, index))
     if detail.condition and not (
-        detail.conjuncts and all(_implies(row_filter, each, path) for each in detail.conjuncts)
+        detail.conjuncts and all(_implies(row_filter, part, path) for part in detail.conjuncts)
     ):
         return None
     columns = [table.columns[key.column].sql if key.column >= 0 and key.compared else "" for key in detail.keys]
-    tests = {test[0]: (test[1], each) for each in row_filter.conjuncts if (test := tested_column(each))}
+    tests = {test[0]: (test[1], part) for part in row_filter.conjuncts if (test := tested_column(part))}
     path.tested = {path.keys[position]: tests[name][0] for position, name in enumerate(columns) if name in tests}
     path.depth = depth = len(_with_tests(row_filter, path.tested).keys(path.keys)[0])
     path.tested = {compared: value for compared, value in path.tested.items() if compared in path.keys[:depth]}
@@ -136,8 +136,8 @@ def index_path(index: TableDef, table: TableDef, row_filter: RowFilter) -> Acces
     path.served.update([tests[name][1] for name in columns[:depth] if name in tests])
     if depth < len(path.keys):
         not_null = f"({columns[depth]} IS NOT NULL)"
-        path.is_bounded = any(bound[0] == path.keys[depth] for bound in [*row_filter.ranges, *row_filter.patterns])
-        path.skips_nulls = path.is_bounded or not_null in row_filter.conjuncts
+        bounded = [bound[0] for bound in [*row_filter.ranges, *row_filter.patterns]]
+        path.is_bounded = path.keys[depth] in bounded or not_null in row_filter.conjuncts
         path.served.add(not_null)
     _add_order(path, index, table, row_filter)
     path.is_exact = detail.is_lossless and _serves_all(path, row_filter)
@@ -160,6 +160,12 @@ def _with_tests(row_filter: RowFilter, tested: dict[str, Value]) -> RowFilter:
     if not tested:
         return row_filter
     return RowFilter([*row_filter.equal, *[([compared], [(value,)]) for compared, value in tested.items()]])
+
+
+def not_null_column(condition: str) -> str:
+    """Returns the column of a condition `x IS NOT NULL`, or else ""."""
+    match = _NOT_NULL.fullmatch(condition) if len(condition) <= _MAX_TEST_CHARACTERS else None
+    return "" if match is None else match[1]
 
 
 def tested_column(condition: str) -> tuple[str, Value] | None:
@@ -209,13 +215,13 @@ def _add_order(path: AccessPath, index: TableDef, table: TableDef, row_filter: R
     while order and order[0].column in positions:
         sort_key = order[0]
         position = positions[sort_key.column]
-        is_row_key = [(each.column, each.is_descending) for each in order[: len(table.primary_key)]] == [
+        is_row_key = [(key.column, key.is_descending) for key in order[: len(table.primary_key)]] == [
             (column, sort_key.is_descending) for column in table.primary_key
         ]
         if position > tie and is_row_key and not detail.is_unique:
             position = tie  # it has the whole primary key, and the entries are stored in its order
         has_nulls = not table.columns[sort_key.column].not_null and position < tie
-        has_nulls = has_nulls and not (position == path.depth and path.skips_nulls)
+        has_nulls = has_nulls and not (position == path.depth and path.is_bounded)
         # An index has NULL after all values, which is ASC NULLS LAST or DESC NULLS FIRST.
         nulls_first = sort_key.nulls_first if has_nulls else sort_key.is_descending
         path.order.append(SortKey(position, sort_key.is_descending, nulls_first))
@@ -248,7 +254,7 @@ def entry_filters(path: AccessPath, row_filter: RowFilter, is_limited: bool) -> 
     bounds = entry_bounds(path, row_filter)
     conjuncts = [f"{key} {operator} ?{number}" for number, (operator, _) in enumerate(bounds, 1)]
     # NULL sorts last, so a range needs an end. It must not get a second one, at which SQLite might stop instead.
-    if path.skips_nulls and not any(operator.startswith("<") for operator, _ in bounds):
+    if path.is_bounded and not any(operator.startswith("<") for operator, _ in bounds):
         conjuncts.append(f"{key} < {_NULL_KEY}")
     order = list(path.order) if is_limited else []
     entry_filter = RowFilter([], conjuncts, [value for _, value in bounds], order=order)

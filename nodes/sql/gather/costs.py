@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from math import ceil, inf, prod, sqrt
 from typing import Protocol
 
+from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather import access_paths
 from nodes.sql.gather.access_paths import AccessPath
@@ -24,6 +25,8 @@ from txstore.protocol.requests import StatementContext
 LOOKUP_COST = 2  # of reading the row to which an entry points, or of sending a row to the gateway
 ENTRY_COST = 1 + LOOKUP_COST
 SCAN_COST = 300  # a scan costs this much more, because it asks all shards and may lock the whole table
+# A read without a key prefix locks a whole table or index. That is as bad as the most keys that are locked one by one.
+LOCK_COST = ENTRY_COST * MAX_LOCKED_KEYS
 FEW_KEYS = 100  # a unique key with at most this many values is taken without an estimate
 # The gateway handles each entry, which takes much longer than a shard needs to scan a row. So an index serves at most
 # MAX_ENTRIES rows, or one in MAX_ENTRY_RATIO of a large table.
@@ -42,9 +45,13 @@ class StatisticsSource(Protocol):
 
 
 class Estimator:
-    """Gives one statement of `user` its statistics. An EXPLAIN has a `context`, and gets only what its role may see."""
+    """Gives one statement of `user` its statistics. An EXPLAIN has a `context`, and gets only what its role may see.
 
-    def __init__(self, source: StatisticsSource | None = None, user: int = 0) -> None:
+    It `is_locking` if the statement's reads take locks, unless they are `ReadContext.at_snapshot`.
+    """
+
+    def __init__(self, source: StatisticsSource | None = None, user: int = 0, is_locking: bool = False) -> None:
+        self.is_locking = is_locking
         self.context: StatementContext | None = None
         self._source = source
         self._user = user
@@ -70,15 +77,15 @@ NO_ESTIMATOR = Estimator()
 class Choice:
     """Holds an access path with its key `prefixes`, and the estimates for one filter.
 
-    Unless `limit` is 0, the search stops after that many rows or entries, of which it may skip `offset`. It returns
-    about `found` of them, and `matches` rows satisfy the whole filter. In its order, `tie_rows` have the same values.
-    `cluster_rows` neighbours are on the same shard.
+    Unless `limit` is 0, the search stops after that many rows or entries, of which it may skip `offset`. About
+    `returned` of them come back, and `matches` rows satisfy the whole filter. In its order, `tie_rows` have the
+    same values. `cluster_rows` neighbours are on the same shard.
     """
 
     path: AccessPath
     prefixes: Tuples
     cost: float
-    found: float
+    returned: float
     matches: float
     limit: int = 0
     offset: int = 0
@@ -130,6 +137,12 @@ class _Estimate:
         self._is_known = is_known(statistics)
         self._statistics = statistics if self._is_known else UNKNOWN
         self._equal: dict[str, float] | None = None
+        self._others = row_filter.other_conditions
+        # Only statistics can show that IS NOT NULL leaves few rows.
+        self._not_null = [name for name in map(access_paths.not_null_column, self._others) if name and self._is_known]
+        # These expressions have a range, a pattern with a fixed start, or IS NOT NULL.
+        bounded = [compared for compared, _, _ in row_filter.ranges] + self._not_null
+        self._bounded = list(dict.fromkeys(bounded + [compared for compared, start in row_filter.patterns if start]))
 
     def cost_to_beat(self, direct: Choice) -> float:
         """Returns the cost below which an index is preferred. Only statistics can show that a full scan is better."""
@@ -146,14 +159,16 @@ class _Estimate:
         choice = Choice(path, prefixes, searched, searched, searched * passing)
         if path.may_stop(row_filter):
             self._limit(choice, passing)
+        if row_filter.is_locking and not path.depth:
+            choice.cost += LOCK_COST
         if path.index is None:
             choice.cost += 0 if path.depth else SCAN_COST
-            choice.found = choice.matches
+            choice.returned = choice.matches
             return choice
-        choice.cost += LOOKUP_COST * choice.found
-        is_narrowed = path.depth > 0 or path.is_partial or (path.is_bounded and path.keys[0] in self._bounded())
+        choice.cost += LOOKUP_COST * choice.returned
+        is_narrowed = path.depth > 0 or path.is_partial or (path.is_bounded and path.keys[0] in self._bounded)
         choice.cost += 0 if is_narrowed else SCAN_COST
-        is_too_large = self._is_known and choice.found > max_entries(self._statistics)
+        is_too_large = self._is_known and choice.returned > max_entries(self._statistics)
         if not (is_narrowed or (choice.limit and path.order)) or is_too_large or len(prefixes[0]) < path.depth:
             choice.cost = inf
         return choice
@@ -178,9 +193,9 @@ class _Estimate:
         choice.limit = ceil(wanted)
         choice.offset = offset
         choice.cluster_rows = self._cluster_rows(path)
-        walked = min(choice.found, max(wanted, row_filter.limit / passing))
-        choice.cost = walked if path.is_ordered else choice.found
-        choice.found = max(0.0, walked - offset)
+        walked = min(choice.returned, max(wanted, row_filter.limit / passing))
+        choice.cost = walked if path.is_ordered else choice.returned
+        choice.returned = max(0.0, walked - offset)
         choice.matches = max(0.0, min(choice.matches, wanted) - offset)
 
     def _searched_rows(self, path: AccessPath, prefixes: Tuples) -> float:
@@ -208,10 +223,8 @@ class _Estimate:
         statistics = self._statistics
         bounded = path.keys[path.depth] if path.is_bounded else ""
         passing = prod([share for compared, share in self._equalities().items() if compared not in path.served])
-        passing *= prod(
-            [self._range_selectivity(compared, True) for compared in self._bounded() if compared != bounded]
-        )
-        others = [condition for condition in self._filter.other_conditions if condition not in path.served]
+        passing *= prod([self._range_selectivity(compared, True) for compared in self._bounded if compared != bounded])
+        others = [condition for condition in self._others if condition not in path.served]
         tests = [access_paths.tested_column(condition) for condition in others]
         for column, value in [test for test in tests if test is not None] if self._is_known else ():
             is_null = value is None
@@ -229,18 +242,14 @@ class _Estimate:
                 self._equal[exprs[0]] = min(share, self._equal.get(exprs[0], 1.0))
         return self._equal
 
-    def _bounded(self) -> list[str]:
-        """Returns the expressions that have a range, or a pattern with a fixed start."""
-        with_ranges = [compared for compared, _, _ in self._filter.ranges]
-        return list(dict.fromkeys(with_ranges + [compared for compared, start in self._filter.patterns if start]))
-
     def _range_selectivity(self, compared: str, with_patterns: bool) -> float:
         ranges = list(self._filter.ranges)
         for expression, start in self._filter.patterns if with_patterns else ():
             ranges += [(expression, ">=", start), (expression, "<", start + _LAST_CHARACTER)] if start else []
         if not self._is_known:  # a placeholder is no NULL
             ranges = [(expression, operator, 0) for expression, operator, _ in ranges]
-        return self._statistics.range_selectivity(compared, ranges)
+        values = 1 - self._statistics.null_selectivity(compared) if compared in self._not_null else 1.0
+        return min(values, self._statistics.range_selectivity(compared, ranges))
 
     def _tie_rows(self, path: AccessPath) -> float:
         """Returns how many of the searched rows have the same values in the path's order, on average."""
@@ -256,7 +265,7 @@ class _Estimate:
         table = self._table
         if path.index is not None:
             # A descending order begins with the NULLs, which may be far more than the rows of any value.
-            has_nulls = bool(path.order) and path.order[0].is_descending and not path.skips_nulls and self._is_known
+            has_nulls = bool(path.order) and path.order[0].is_descending and not path.is_bounded and self._is_known
             nulls = self._statistics.rows * self._statistics.null_selectivity(path.keys[0]) if has_nulls else 0.0
             return max(1.0, nulls, self._statistics.rows_per_prefix(table, path.index, 1))
         if len(table.shard_by) == len(table.primary_key):

@@ -23,7 +23,7 @@ import msgspec
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.costs import Choice
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import GatherPlan, SortKey
+from nodes.sql.plan import GatherPlan, GatherStatement, SortKey
 from nodes.sql.schema import SHARD_SLOTS, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types
@@ -184,9 +184,7 @@ class FirstRows:
             return
         # One more row shows whether the last one has ties, or stands in for one that another transaction has taken.
         self.limit = wanted + offset + (not top_n.is_full_order or bool(plan.skip_locked_scans))
-        self.skippable = offset if top_n.offset_parameter >= 0 else 0
-        if top_n.is_filtered_by_join:
-            self.limit += self.limit // 2
+        self.skippable = offset if top_n.may_skip else 0
 
     def grow(self, row_count: int, is_skipping: bool) -> None:
         """Prepares the next try, after one whose result had only `row_count` rows.
@@ -203,9 +201,16 @@ class FirstRows:
         self.limit = fixed + ceil((self.limit - fixed) * max(factor, 2.0))
 
 
-def after_skipping(plan: GatherPlan, values: list[Value], skipped: int) -> list[Value]:
-    """Returns the statement's `values` with an OFFSET that is smaller by the `skipped` rows."""
-    top_n = plan.top_n
-    assert top_n is not None, "only the scan of a LIMIT skips rows"
-    position = top_n.offset_parameter
-    return [*values[:position], values[position] - skipped, *values[position + 1 :]]
+def after_skipping(gathered: GatherStatement, skipped: int) -> GatherStatement:
+    """Returns the statement with an OFFSET that is smaller by the `skipped` rows."""
+    plan = gathered.plan
+    assert plan.top_n is not None, "only the scan of a LIMIT skips rows"
+    if plan.top_n.offset_parameter >= 0:
+        values = list(gathered.values)
+        values[plan.top_n.offset_parameter] -= skipped
+        return msgspec.structs.replace(gathered, values=values)
+    start = plan.top_n.offset_start
+    offset = int(plan.sql[start:].replace(";", ""))
+    return msgspec.structs.replace(
+        gathered, plan=msgspec.structs.replace(plan, sql=f"{plan.sql[:start]}{offset - skipped}")
+    )

@@ -102,10 +102,11 @@ class GatherPlanner:
                 top_n.scan = _first_with_many_rows(plan, collector.covered, drivers)
             plan.top_n = top_n
             if top_n is not None:
-                top_n.is_filtered_by_join = _is_filtered_by_join(plan, top_n)
+                if _is_filtered_by_join(plan, top_n):  # it then reads some more rows than the LIMIT at once
+                    plan.scans[top_n.scan].is_complete = False
                 # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
                 if not (plan.has_effects or plan.sequences or self.locked):
-                    top_n.offset_parameter = collector.offset_parameter(statement["planTree"])
+                    collector.locate_offset(top_n, plan.sql)
             plan.stream = collector.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged_scan = self._paged(writes[0], collector.drivers(writes[0]["lefttree"]))
@@ -514,7 +515,7 @@ def searches_index(plan: GatherPlan) -> bool:
     for scan in plan.scans:
         shape = shape_of(scan, scan.equal, scan.first_by if top_n is None else top_n.order)
         direct, *by_index = access_paths.candidates(plan.tables[scan.table], shape)
-        skips_rows = top_n is not None and top_n.offset_parameter >= 0
+        skips_rows = top_n is not None and top_n.may_skip
         if direct.is_unique or not (by_index or scan.tokens or skips_rows or (scan.first_by and direct.is_ordered)):
             return False
     return True

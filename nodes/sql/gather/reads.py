@@ -105,6 +105,10 @@ def find(
     table = stored.table
     if row_filter.is_empty:
         return ReadPlan(context, table, {}, "nothing can match")
+    if statistics is UNKNOWN and not row_filter.limit:  # nothing can then beat the whole primary key
+        keys = row_filter.keys([table.columns[position].sql for position in table.primary_key])
+        if len(keys[0]) == len(table.primary_key):
+            return ReadPlan(context, table, read(context, table, keys, row_filter), "by key", is_direct=True)
     if len(row_filter.params) > MAX_VALUES and last_parameter(" ".join(row_filter.conjuncts)) > MAX_VALUES:
         row_filter = replace(row_filter, is_complete=False)  # see `_condition`
     if context.wait == WaitPolicy.SKIP_LOCKED:  # only the shard of a row knows whether it is locked
@@ -118,15 +122,17 @@ def find(
     finds_extreme = direct.limit > 0 and not row_filter.tries and direct.path.is_ordered
     is_later_page = row_filter.is_page and not stored.indexes  # see `TableScan.next_page`
     plan.is_direct = not (skips_many or finds_extreme or is_later_page)
-    plan.estimated_rows = direct.found if is_known else None
+    plan.estimated_rows = direct.returned if is_known else None
     max_entries = costs.max_entries(statistics)
     for choice in reversed(by_index[: 2 if is_known and by_index and not by_index[0].limit else 1]):
         fallback = plan
         plan = _index_plan(context, table, choice, row_filter, max_entries)
         plan.fallback = fallback
-        plan.estimated_rows = choice.found if is_known else None
+        plan.estimated_rows = choice.returned if is_known else None
         plan.estimated_matches = choice.matches if is_known else None
-        max_entries = min(max_entries, costs.FEW_KEYS + int(MISESTIMATE_FACTOR * max(choice.found, by_index[0].found)))
+        max_entries = min(
+            max_entries, costs.FEW_KEYS + int(MISESTIMATE_FACTOR * max(choice.returned, by_index[0].returned))
+        )
     return plan
 
 

@@ -30,6 +30,7 @@ class RowFilter:
     - If `limit` is not 0, that many rows are enough, the first ones in `order`. The first `offset` of them may be left
       out. `tries` is 0 if the reader needs them all at once. Otherwise it reads again if it gets too few, and this is
       the number of its try.
+    - It `is_locking` if the read locks what it searches.
     - `after` maps shards to the key after which their rows begin.
     - For a page of a result, `last` has the values in `order` after which the rows begin, or is [] for the first page.
     - If `projection` has positions, the rows need just these columns and their keys.
@@ -50,6 +51,7 @@ class RowFilter:
     is_complete: bool = True
     offset: int = 0
     tries: int = 0
+    is_locking: bool = False
 
     @property
     def is_page(self) -> bool:

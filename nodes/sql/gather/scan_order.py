@@ -42,7 +42,7 @@ def by_form(plan: GatherPlan, done: Collection[int], leading: int) -> Round:
     # SKIP LOCKED reads no snapshot, and its scans rely on their order (`ScanCollector.cover`).
     if len(plan.scans) > MAX_SCANS or plan.skip_locked_scans:
         return Round(next((numbers for numbers in plan.rounds if numbers[0] not in done), []), {})
-    sources = {number: [each for each in _sources(plan.scans[number]) if each in pending] for number in pending}
+    sources = {number: [other for other in _sources(plan.scans[number]) if other in pending] for number in pending}
     rivals = {number: _reachable(number, sources) for number in pending}
     led = {number for number in pending if number == leading or not _sources(plan.scans[number]).isdisjoint(done)}
     filtered = led | {number for number in pending if _has_filter(plan.scans[number])}

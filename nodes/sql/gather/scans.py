@@ -27,6 +27,7 @@ The plan's `rtable`, the *range table*, lists the statement's relations, to whic
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -61,6 +62,7 @@ _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _SORTED = "1"  # PostgreSQL's AGG_SORTED: an AGG node keeps the order of its input
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _SORTED_TYPES = (*types.STORED_AS_INTEGERS, *types.TEXTS, NUMERIC)  # their min and max may take the first row
+_LAST_OFFSET = re.compile(r"\bOFFSET\s+([0-9]+)[\s;]*\Z", re.IGNORECASE)
 # These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
 _TEXT_EQUALS = "98"
@@ -434,22 +436,26 @@ class ScanCollector:
             return None
         return expressions.shard_sql(", ".join(limits))
 
-    def offset_parameter(self, top: Node) -> int:
-        """Returns the position of the parameter that is the OFFSET of the LIMIT node `top` and nothing else, if that
-        node only counts the sorted rows of a scan. Otherwise it returns -1.
-        """
+    def locate_offset(self, top_n: TopN, sql: str) -> None:
+        """Notes where the OFFSET of the statement `sql` can be lowered, if it only counts the sorted rows of a scan."""
+        top = self.statement["planTree"]
         sort = top["lefttree"]
         while sort[""] == "RESULT" and sort["lefttree"] and not (sort["qual"] or sort["resconstantqual"]):
             sort = sort["lefttree"]
         if not top["limitOffset"] or sort[""] != "SORT" or sort["lefttree"][""] != "SEQSCAN":
-            return -1
-        position = expressions.Scope(self.names, None, self.parameters).translate(top["limitOffset"]).parameter
+            return
+        offset = expressions.Scope(self.names, None, self.parameters).translate(top["limitOffset"])
         uses = [
             node
-            for node in tree.walk([self.statement["planTree"], self.statement["subplans"]])
-            if node.get("paramkind") == ParamKind.PARAM_EXTERN and int(node["paramid"]) == position + 1
+            for node in tree.walk([top, self.statement["subplans"]])
+            if node.get("paramkind") == ParamKind.PARAM_EXTERN and int(node["paramid"]) == offset.parameter + 1
         ]
-        return position if len(uses) == 1 else -1
+        if len(uses) == 1:
+            top_n.offset_parameter = offset.parameter
+        # Without a line comment, a number at the very end is no part of a comment, a string or a subquery.
+        written = None if "--" in sql else _LAST_OFFSET.search(sql, max(0, len(sql) - 100))
+        if written is not None and int(written[1]) == offset.constant != 0:
+            top_n.offset_start = written.start(1)
 
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages, or None if it cannot.

@@ -38,7 +38,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     """Computes the `ReadPlan` for a scan, from the `values` of the statement's parameters, whose types are
     `parameters`.
 
-    `sources` has the table and the rows of each scan that restricts this one. The next eight fields are as in
+    `sources` has the table and the rows of each scan that restricts this one. The next nine fields are as in
     `RowFilter`. With `shards`, it reads only there, and uses no index, because the entries of an index are on other
     shards than their rows.
     """
@@ -59,6 +59,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     projection: tuple[int, ...] = ()
     offset: int = 0
     tries: int = 0
+    is_locking: bool = False
     shards: list[str] = []
     statistics: TableStatistics = UNKNOWN
     candidates: Candidates | None = None  # the rows are among these
@@ -104,6 +105,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         row_filter.projection = self.projection
         row_filter.offset = self.offset
         row_filter.tries = self.tries
+        row_filter.is_locking = self.is_locking
         return row_filter
 
     def values_of(self, equal: EqualityFilter) -> Sequence[Value] | None:

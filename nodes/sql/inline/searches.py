@@ -38,7 +38,7 @@ from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, 
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.locks import RowLocks, WaitPolicy
-from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect
+from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect, ShardSql
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import check_copies
@@ -151,24 +151,21 @@ class PathReader:
         self._shape = shape
         self._keyed = path.keys[: path.depth]
         self._compared = [exprs[0] for exprs, _ in shape.equal]
-        self._lookups: dict[bool, list[Lookup]] = {}
+        self.unlimited = self._lookups(is_limited=False)
+        self.limited = self._lookups(is_limited=True) if shape.limit else []
         # The lookup of the rows applies the conditions that the index lacks, so that later scans get fewer keys.
         self.by_key = Lookup(table, len(table.primary_key), RowFilter([], () if path.is_exact else shape.conjuncts))
 
-    def lookups(self, is_limited: bool) -> list[Lookup]:
+    def _lookups(self, is_limited: bool) -> list[Lookup]:
         """Returns the lookups that together make the search."""
-        if is_limited not in self._lookups:
-            path = self.path
-            shape = self._shape
-            if path.index is None:
-                others = [equal for equal in shape.equal if equal[0][0] not in self._keyed]
-                filters = [replace(shape, equal=others, order=shape.order if is_limited else [])]
-            else:
-                filters = access_paths.entry_filters(path, shape, is_limited)
-            self._lookups[is_limited] = [
-                Lookup(path.index or self._table, path.depth, replace(each, limit=int(is_limited))) for each in filters
-            ]
-        return self._lookups[is_limited]
+        path = self.path
+        shape = self._shape
+        if path.index is None:
+            others = [equal for equal in shape.equal if equal[0][0] not in self._keyed]
+            filters = [replace(shape, equal=others, order=shape.order if is_limited else [])]
+        else:
+            filters = access_paths.entry_filters(path, shape, is_limited)
+        return [Lookup(path.index or self._table, path.depth, replace(part, limit=int(is_limited))) for part in filters]
 
     def keys(self, wanted: list[list[Value]]) -> tuple[Tuples, list[list[Value]]]:
         """Returns the key prefixes, and the values of the other equalities. `wanted` has the values of all equalities.
@@ -197,12 +194,26 @@ class Search:
     It is that of the index, if the path has one. With a `window`, it reads only the first rows.
     """
 
-    def __init__(self, operator: ScanOperator, reader: PathReader, window: Window | None) -> None:
+    def __init__(
+        self,
+        operator: ScanOperator,
+        reader: PathReader,
+        window: Window | None,
+        run: SelectRun,
+        keys: Tuples,
+        lists: list[list[Value]],
+        values: list[Value],
+    ) -> None:
+        """Builds the fragments. The last three parameters are as in `Lookup.fragments`."""
         self.operator = operator
         self.reader = reader
         self.window = window
-        self.lookups = reader.lookups(window is not None)
-        self.fragments: list[dict[str, Fragment]] = []
+        self.context = context = operator.context(run.context)
+        self.lookups = reader.unlimited if window is None else reader.limited
+        if reader.path.index is not None:  # it has encoded keys, and no other conditions than its bounds
+            keys = access_paths.encoded_prefixes(reader.path, keys)
+            lists = []
+        self.fragments = [lookup.fragments(context, keys, values, lists, window) for lookup in self.lookups]
         self.choice: Choice | None = None  # only if statistics have estimated it
 
 
@@ -241,20 +252,20 @@ class ScanOperator:
         wanted = [self._values_of(equal, run) for equal in self._equal]
         if not all(wanted):
             return None
-        if (reader := self._obvious) is not None:
+        limit = self._limit(run) if self._shape.limit else 0
+        if (reader := self._obvious) is not None and run.estimator.context is None:  # EXPLAIN shows the estimates
             keys, lists = reader.keys(wanted)
-            if self._needs_no_estimate(reader.path, keys, run):
-                return self._filled(
-                    Search(self, reader, None), run, keys, lists, run.values if reader.path.index is None else []
-                )
+            if (reader.path.is_unique and len(keys) == 1) or self._needs_no_estimate(reader.path, keys, limit, run):
+                return Search(self, reader, None, run, keys, lists, run.values if reader.path.index is None else [])
         row_filter = self._filter(wanted, run)
         if row_filter.is_empty:
             return None
-        search = self._cheapest(row_filter, run)
-        path = search.reader.path
-        keys, lists = search.reader.keys(wanted)
-        bounds = [value for _, value in access_paths.entry_bounds(path, row_filter)]
-        return self._filled(search, run, keys, lists, run.values if path.index is None else bounds)
+        reader, window, choice = self._cheapest(row_filter, run)
+        keys, lists = reader.keys(wanted)
+        bounds = [value for _, value in access_paths.entry_bounds(reader.path, row_filter)]
+        search = Search(self, reader, window, run, keys, lists, run.values if reader.path.index is None else bounds)
+        search.choice = choice
+        return search
 
     def cost(self, run: SelectRun) -> float | None:
         """Returns the cost of reading the scan now, as scan_order.py needs it."""
@@ -262,18 +273,15 @@ class ScanOperator:
         statistics = run.estimator.of(self.stored.table)
         return scan_order.cost_of(self.stored, row_filter, statistics, len(run.context.shards.live))
 
-    def _needs_no_estimate(self, path: AccessPath, keys: Tuples, run: SelectRun) -> bool:
+    def _needs_no_estimate(self, path: AccessPath, keys: Tuples, limit: int, run: SelectRun) -> bool:
         """Returns whether the obvious path is certainly good enough for these keys."""
-        if run.estimator.context is not None:  # EXPLAIN shows the estimates
-            return False
-        limit = self._limit(run)
         if path.is_unique:
             return (len(keys) <= costs.FEW_KEYS or len(self._paths) == 1) and not 0 < limit < len(keys)
         if limit or path.index is None:
             return not limit
         statistics = run.estimator.of(self.stored.table)
-        found = statistics.rows * statistics.equal_selectivity(path.keys[: path.depth], keys)
-        return found * costs.ENTRY_COST < costs.SCAN_COST or not costs.is_known(statistics)
+        entries = statistics.rows * statistics.equal_selectivity(path.keys[: path.depth], keys)
+        return entries * costs.ENTRY_COST < costs.SCAN_COST or not costs.is_known(statistics)
 
     def _limit(self, run: SelectRun) -> int:
         """Returns how many first rows the scan needs, or 0 for all."""
@@ -286,22 +294,26 @@ class ScanOperator:
         row_filter.order = self._shape.order
         row_filter.is_full_order = self._shape.is_full_order
         row_filter.limit = self._limit(run)
+        row_filter.is_locking = run.estimator.is_locking and not run.context.at_snapshot
         if self.top_n is not None and run.first_rows is not None:
             row_filter.offset = run.first_rows.skippable
             row_filter.tries = run.first_rows.tries
         return row_filter
 
-    def _cheapest(self, row_filter: RowFilter, run: SelectRun) -> Search:
-        """Chooses the path. Raises NeedsPostgres before any read if that would probably find too many rows."""
+    def _cheapest(self, row_filter: RowFilter, run: SelectRun) -> tuple[PathReader, Window | None, Choice | None]:
+        """Chooses the path, and returns the fields of its `Search`.
+
+        Raises NeedsPostgres before any read if that would probably find too many rows.
+        """
         table = self.stored.table
         statistics = run.estimator.of(table)
         choice = costs.choose(self.stored, row_filter, statistics, self._paths)[0]
         path = choice.path
         reader = self._reader(path)
-        expected = choice.found
+        expected = choice.returned
         window = None
         if choice.limit:
-            lookups = reader.lookups(True)
+            lookups = reader.limited
             window = ordered_ranges.window_of(choice, table, run.context.shards, row_filter.tries, len(lookups) == 1)
             if window.max_rows > lookups[0].max_rows:  # the filter may still leave few rows
                 window = None
@@ -313,21 +325,7 @@ class ScanOperator:
             raise NeedsPostgres("it would find too many rows")
         if self._is_only_scan and len(self._paths) > 1 and path.index is None and not (window or path.depth):
             raise NeedsPostgres("no index helps, so the shards should run the statement")
-        search = Search(self, reader, window)
-        search.choice = choice if is_known else None
-        return search
-
-    def _filled(
-        self, search: Search, run: SelectRun, keys: Tuples, lists: list[list[Value]], values: list[Value]
-    ) -> Search:
-        """Gives the search its fragments. An index has encoded keys, and no other conditions than its bounds."""
-        path = search.reader.path
-        if path.index is not None:
-            keys = access_paths.encoded_prefixes(path, keys)
-            lists = []
-        context = self.context(run.context)
-        search.fragments = [lookup.fragments(context, keys, values, lists, search.window) for lookup in search.lookups]
-        return search
+        return reader, window, choice if is_known else None
 
     def _values_of(self, equal: EqualityFilter, run: SelectRun) -> list[Value]:
         """Returns the distinct values that an equality allows, in comparable form."""
@@ -361,11 +359,12 @@ class SearchOperators:
     def __init__(self, plan: GatherPlan) -> None:
         self.fallbacks = 0
         self.estimator = NO_ESTIMATOR
+        self.scan_count = sum(map(len, plan.rounds))
         self._plan = plan
         self._rounds: dict[tuple[frozenset[int], int], tuple[scan_order.Round, dict[int, ScanOperator]]] = {}
 
     def next_round(self, run: SelectRun, leading: int) -> list[ScanOperator]:
-        """Returns the operators that the run reads with next, or [] at its end. `leading` is as in scan_order.py."""
+        """Returns the operators that the run reads with next. `leading` is as in scan_order.py."""
         plan = self._plan
         done = frozenset(run.rows_by_scan)
         if (known := self._rounds.get((done, leading))) is None:
@@ -419,20 +418,24 @@ class SelectRun(PlanRun):
             self.first_rows = FirstRows(plan, wanted, offset)
             limited = plan.top_n.scan
         leading = limited
+        is_explained = self.estimator.context is not None
         while True:
-            while operators := self._operators.next_round(self, leading):
+            while len(self.rows_by_scan) < self._operators.scan_count:
+                operators = self._operators.next_round(self, leading)
                 searches = [search for operator in operators if (search := operator.search(self)) is not None]
                 parts = _together([fragments for search in searches for fragments in search.fragments])
-                self._note_estimates(searches, is_lookup=False)
+                if is_explained:
+                    self._note_estimates(searches, is_lookup=False)
                 answers = (yield parts) if parts else {}
                 self.rows_by_scan.update({operator.number: [] for operator in operators})
                 lookups = [self._on_searched(search, answers) for search in searches]
                 if any(lookups):
-                    self._note_estimates(searches, is_lookup=True)
+                    if is_explained:
+                        self._note_estimates(searches, is_lookup=True)
                     answers = yield _together(lookups)
                     for search, lookup in zip(searches, lookups, strict=True):
-                        for _, found in self._take(search.reader.by_key, lookup, answers):
-                            self.rows_by_scan[search.operator.number] += found
+                        for _, rows in self._take(search.reader.by_key, lookup, answers):
+                            self.rows_by_scan[search.operator.number] += rows
                 if sum(map(len, self.rows_by_scan.values())) > min(MAX_ROWS, self.context.max_rows):
                     raise NeedsPostgres("it finds too many rows")
             self._evaluate()
@@ -451,21 +454,24 @@ class SelectRun(PlanRun):
         by_table: dict[int, list[Row]] = {}
         for scan, scanned in self.rows_by_scan.items():
             by_table.setdefault(plan.scans[scan].table, []).extend(scanned)
-        values = ordered_ranges.after_skipping(plan, self.values, self._skipped) if self._skipped else self.values
-        self.result = evaluation.select(plan, self._inline_plan, values, by_table)
+        inline_plan = self._inline_plan
+        values = self.values
+        if self._skipped:  # the query ends with its OFFSET
+            values = [*values, self._skipped]
+            query = ShardSql(f"{inline_plan.query.current} - ?{len(values)}", values=len(values))
+            inline_plan = InlineSelect(query, inline_plan.folded)
+        self.result = evaluation.select(plan, inline_plan, values, by_table)
         self.row_count = len(self.result)
 
     def _note_estimates(self, searches: list[Search], is_lookup: bool) -> None:
         """Sets the `estimated_rows` of the next round, for EXPLAIN."""
-        if self.estimator.context is None:
-            return
         self.estimated_rows = {}
         for search in searches:
             choice = search.choice
             if choice is not None and (choice.path.index is not None or not is_lookup):
                 id = (search.reader.by_key if is_lookup else search.lookups[0]).table.id
                 self.estimated_rows[id] = self.estimated_rows.get(id, 0) + (
-                    choice.matches if is_lookup else choice.found
+                    choice.matches if is_lookup else choice.returned
                 )
 
     def _on_searched(self, search: Search, answers: Answers) -> dict[str, Fragment]:
@@ -493,7 +499,7 @@ class SelectRun(PlanRun):
             self.rows_by_scan[operator.number] = rows
             return {}
         keys = [indexes.row_key(index, entry) for entry in rows]
-        return search.reader.by_key.fragments(operator.context(self.context), keys, self.values, [])
+        return search.reader.by_key.fragments(search.context, keys, self.values, [])
 
     def _take(self, lookup: Lookup, fragments: dict[str, Fragment], answers: Answers) -> list[tuple[str, list[Row]]]:
         """Returns each fragment's shard and rows, and removes their answers, which come next on their shards."""

@@ -10,21 +10,23 @@ from tests.nodes.sql.differential import DatabasePair, difference
 
 ORDERS = 3_000
 TABLES = f"""
-CREATE TABLE shows (id INT PRIMARY KEY, tenant INT NOT NULL, name TEXT NOT NULL);
+CREATE TABLE shows (id INT PRIMARY KEY, tenant INT NOT NULL, name TEXT NOT NULL, label TEXT COLLATE "unicode");
 CREATE TABLE orders (id INT PRIMARY KEY, tenant INT NOT NULL, show INT NOT NULL, code TEXT NOT NULL, day INT NOT NULL,
-    due INT, state TEXT NOT NULL, is_void BOOLEAN NOT NULL, total NUMERIC NOT NULL, note TEXT NOT NULL);
+    due INT, state TEXT NOT NULL, is_void BOOLEAN NOT NULL, total NUMERIC NOT NULL, note TEXT NOT NULL, paid INT);
 CREATE TABLE lines (id INT PRIMARY KEY, tenant INT NOT NULL, "order" INT NOT NULL, secret TEXT NOT NULL);
-INSERT INTO shows SELECT n, 1, 'show ' || n FROM generate_series(0, 9) AS n;
+INSERT INTO shows SELECT n, 1, 'show ' || n, 'Ärger ' || n FROM generate_series(0, 9) AS n;
 INSERT INTO orders SELECT n, 1, n % 10, 'c' || n * 7 % {ORDERS}, n * 11 % {ORDERS} / 3,
     CASE WHEN n % 150 > 0 THEN n * 13 % {ORDERS} END, CASE WHEN n % 200 = 0 THEN 'new' ELSE 'paid' END, n % 300 = 0,
-    n % 977 / 4.0, 'n' || n % 7 FROM generate_series(1, {ORDERS}) AS n;
+    n % 977 / 4.0, 'n' || n % 7, CASE WHEN n % 500 = 0 THEN n END FROM generate_series(1, {ORDERS}) AS n;
 INSERT INTO lines SELECT n, 1, (n + 1) / 2, 's' || n FROM generate_series(1, {ORDERS}) AS n;
 CREATE UNIQUE INDEX ON shows (tenant, name);
 CREATE UNIQUE INDEX ON orders (tenant, code);
+CREATE INDEX ON shows (label);
 CREATE INDEX ON orders (show);
 CREATE INDEX ON orders (day);
 CREATE INDEX ON orders (due DESC NULLS LAST);
 CREATE INDEX ON orders (is_void);
+CREATE INDEX ON orders (paid);
 CREATE INDEX ON orders (total);
 CREATE INDEX ON orders (code varchar_pattern_ops);
 CREATE INDEX ON orders (upper(code));
@@ -47,6 +49,11 @@ STATEMENTS = [
     ("SELECT * FROM orders ORDER BY day, id LIMIT 20 OFFSET $1", [ORDERS + 1], 800),
     ("SELECT * FROM orders ORDER BY id DESC LIMIT 20 OFFSET $1", [2_500], 700),
     ("SELECT * FROM orders WHERE show = 3 ORDER BY id DESC LIMIT 10 OFFSET $1", [250], 20),
+    ("SELECT * FROM orders WHERE show = 3 ORDER BY id DESC LIMIT 10 OFFSET 250", [], 20),
+    ("SELECT id, $1::bigint FROM orders WHERE show = 3 ORDER BY id LIMIT 10 OFFSET $1", [50], 120),
+    ("SELECT * FROM orders WHERE show = 3 ORDER BY id LIMIT 10 OFFSET 50 -- OFFSET 50", [], 120),
+    ("SELECT * FROM (SELECT * FROM orders WHERE show = 3 ORDER BY id LIMIT 9 OFFSET 50) AS page OFFSET 0", [], 600),
+    ("SELECT id FROM shows WHERE label LIKE $1 ORDER BY id", ["Ärger 3%"], 2),
     ("SELECT * FROM orders WHERE show IN (3, 4) ORDER BY id LIMIT 10", [], 30),
     ("SELECT * FROM orders WHERE tenant = 1 ORDER BY code DESC LIMIT 10 OFFSET $1", [2_900], 20),
     ("SELECT * FROM orders WHERE show = 3 ORDER BY total DESC, id LIMIT 5", [], 250),
@@ -64,6 +71,7 @@ STATEMENTS = [
     ("SELECT id FROM orders WHERE upper(code::text) = upper($1)", ["c77"], 2),
     ("SELECT id FROM orders WHERE state = $1 ORDER BY id", ["new"], 30),
     ("SELECT id FROM orders WHERE due IS NULL ORDER BY id", [], 40),
+    ("SELECT id FROM orders WHERE NOT (paid IS NULL) ORDER BY id", [], 12),
     ("SELECT id FROM orders WHERE is_void ORDER BY id", [], 20),
     (f'SELECT l.* FROM {JOINED} WHERE s.tenant = 1 AND l."order" IN (5, 6) ORDER BY l.id', [], 40),
     (f"SELECT l.id FROM {JOINED} WHERE l.tenant = 1 AND s.tenant = 1 AND o.day = $1 ORDER BY 1", [40], 50),
@@ -72,6 +80,7 @@ STATEMENTS = [
 UNSELECTIVE = [
     ("SELECT count(*), min(note) FROM orders WHERE tenant = $1", [1]),
     ("SELECT count(*), min(note) FROM orders WHERE NOT is_void", []),
+    ("SELECT count(*), min(note) FROM orders WHERE due IS NOT NULL", []),
     ("SELECT count(*), min(note) FROM orders WHERE day > $1", [5]),
     ("SELECT count(*), min(note) FROM orders WHERE code LIKE $1", ["%1"]),
     ("SELECT count(*), min(note) FROM orders WHERE state = $1", ["paid"]),
@@ -107,7 +116,8 @@ def test_a_statement_reads_few_rows(databases, start, sql, params, max_rows):
     assert "The shards run" not in explained, explained
     assert counts, explained
     assert sum([int(sent) for sent, _ in counts]) <= max_rows, explained
-    skipped = params[0] if "OFFSET" in sql else 0
+    offset = re.search(r"OFFSET (\S+)", sql)
+    skipped = 0 if offset is None else params[0] if params else int(offset[1].rstrip(")"))
     assert sum([int(read) for _, read in counts]) <= 2 * (max_rows + skipped), explained
 
 
