@@ -110,6 +110,8 @@ def choose(
 
     `paths` are the filter's `candidates`, if the caller has them.
     """
+    if not all(tuples for _, tuples in row_filter.equal):  # no row can match, and there is no key to search by
+        return [Choice(AccessPath(None, ()), [()], 0.0, 0.0, 0.0)]
     estimate = _Estimate(stored.table, row_filter, statistics)
     direct = estimate.of(paths[0] if paths else access_paths.table_path(stored.table, row_filter))
     if not stored.indexes or (direct.path.is_unique and len(direct.prefixes) <= FEW_KEYS):

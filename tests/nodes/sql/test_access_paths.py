@@ -127,3 +127,8 @@ def test_an_unselective_index_is_not_tried(databases, sql, params):
     explained = databases.ours.explain(sql, params)
     assert "The shards run" in explained, explained
     assert "by index" not in explained, explained
+
+
+def test_an_empty_list_in_a_subquery_finds_nothing(databases):
+    subquery = "SELECT FROM orders WHERE upper(code) = ANY('{}') AND show = s.id"
+    compare(databases, f"SELECT s.name FROM shows AS s WHERE NOT EXISTS ({subquery}) ORDER BY s.id", [])
