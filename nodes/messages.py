@@ -21,7 +21,7 @@ from nodes.core.membership import ClusterMembership, Members, MembershipCommand,
 from nodes.core.paxos import messages as paxos
 from nodes.core.raft import messages as raft
 from nodes.core.txn import messages as txn
-from nodes.sql.estimates import TableStatistics
+from nodes.sql.gather.estimates import TableStatistics
 from txstore.errors import ErrorInfo
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES

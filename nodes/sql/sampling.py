@@ -20,8 +20,8 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from nodes.sql.estimates import Frequencies, Histogram, Key, TableStatistics, key_expressions
 from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.gather.estimates import Frequencies, Histogram, Key, TableStatistics, key_expressions
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.reads import compared_of
 from nodes.sql.locks import Lock, LockMode

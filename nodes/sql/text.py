@@ -21,11 +21,11 @@ from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.classifier import command_name
 from txstore.protocol.lexer import LONG_STRING, MAX_REMEMBERED, Token, name, statement_ends, tokenize
+from txstore.protocol.limits import MAX_PARAMETERS
 from txstore.protocol.quoting import escape_name
 from txstore.protocol.requests import Params
 
 MAX_LENGTH = 1_000_000
-MAX_PARAMETERS = 32_000
 CODE_DEPTH = 2  # a body is a string, and dynamic SQL is a string in that
 _WORD = re.compile(r"[\w$\x80-\U0010ffff]++")
 _QUOTED_NAME = re.compile(r'"((?:[^"]|"")++)"?')

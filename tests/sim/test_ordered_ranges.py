@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from nodes.messages import TableSample
-from nodes.sql.estimates import Frequencies, TableStatistics
+from nodes.sql.gather.estimates import Frequencies, TableStatistics
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.splitting import begin, call, forget_splits, rows

@@ -13,7 +13,7 @@ from nodes.core.txn.messages import SnapshotRead
 from nodes.gateway.execution import table_statistics
 from nodes.messages import AnalyzedRequest
 from nodes.sql import sampling
-from nodes.sql.estimates import UNKNOWN, TableStatistics
+from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.schema import TableDef
 from nodes.sql.values import numerics
 from tests.sim.env.timeline import MS, SECOND

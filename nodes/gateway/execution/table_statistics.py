@@ -30,8 +30,8 @@ from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Future, Task
 from nodes.messages import AnalyzedRequest, AnalyzedResponse, TableSample
 from nodes.sql import sampling
-from nodes.sql.estimates import UNKNOWN, TableStatistics
 from nodes.sql.fragments import Fragment
+from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 from txstore.errors import StoreError
 from txstore.protocol.requests import StatementContext

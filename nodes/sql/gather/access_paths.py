@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from nodes.sql.estimates import key_expressions
 from nodes.sql.gather import indexes
+from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.schema import TableDef

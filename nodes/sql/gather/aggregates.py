@@ -19,9 +19,9 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.sql.binding import snapshot_of
-from nodes.sql.estimates import UNKNOWN
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import access_paths, costs, reads
+from nodes.sql.gather.estimates import UNKNOWN
 from nodes.sql.gather.reads import FragmentsByShard
 from nodes.sql.gather.steps import IndexLookup, PlanRead
 from nodes.sql.locks import Lock, LockMode

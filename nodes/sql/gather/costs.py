@@ -14,9 +14,9 @@ from math import ceil, inf, prod, sqrt
 from typing import Protocol
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
-from nodes.sql.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather import access_paths
 from nodes.sql.gather.access_paths import AccessPath
+from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import TableDef

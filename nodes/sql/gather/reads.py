@@ -17,11 +17,11 @@ from dataclasses import replace
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapshot_of
-from nodes.sql.estimates import UNKNOWN, TableStatistics
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, rows
 from nodes.sql.gather.costs import Choice
 from nodes.sql.gather.costs import best_index as best_index
+from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.row_filters import RowFilter as RowFilter
 from nodes.sql.gather.row_filters import Tuples as Tuples

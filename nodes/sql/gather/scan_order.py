@@ -14,8 +14,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from nodes.sql.estimates import TableStatistics, key_expressions
 from nodes.sql.gather import costs, indexes
+from nodes.sql.gather.estimates import TableStatistics, key_expressions
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.plan import GatherPlan, IndexedTable, Scan
 

@@ -14,8 +14,8 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
-from nodes.sql.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather import changes, indexes, ordered_ranges, reads, rows, scan_order
+from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter

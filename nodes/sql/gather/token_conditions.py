@@ -15,8 +15,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from nodes.sql import tree
-from nodes.sql.estimates import key_expressions
 from nodes.sql.gather import indexes, tokens
+from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.lineage import JOINS, SIDES, Lineage
 from nodes.sql.plan import GatherPlan, IndexedTable, TimeInput, TokenCondition, TokenOperator, TokenSearch
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts

@@ -16,9 +16,9 @@ from math import sqrt
 import msgspec
 
 from nodes.sql.binding import KeyLocator
-from nodes.sql.estimates import TableStatistics
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import costs, indexes, reads, rows, tokens
+from nodes.sql.gather.estimates import TableStatistics
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import MAX_LOOKUP_KEYS, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows

@@ -13,8 +13,8 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.sql.estimates import TableStatistics
 from nodes.sql.gather import costs, rows
+from nodes.sql.gather.estimates import TableStatistics
 from nodes.sql.gather.reads import compared_of
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
