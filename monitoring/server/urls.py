@@ -68,7 +68,7 @@ urlpatterns = [
     path("api/v1/running", RunningView.as_view()),
     path("api/v1/cluster", cluster.ClusterView.as_view()),
     path("api/v1/groups/<str:group>/leader", cluster.LeaderView.as_view()),
-    path("api/v1/groups/<str:group>/moves", placement.MovesView.as_view()),
+    path("api/v1/groups/<str:group>/moves", placement.GroupMovesView.as_view()),
     path("api/v1/placement", placement.PlacementView.as_view()),
     path("api/v1/balancer", placement.BalancerView.as_view()),
     path("api/v1/nodes", members.NodesView.as_view()),

@@ -1,1 +1,1 @@
-"""Holds the names under which operators start the servers. The programs themselves are in monitoring/server/."""
+"""Holds the names of the servers that the user docs show. The programs themselves are in monitoring/server/."""

@@ -8,8 +8,8 @@ from decimal import Decimal
 
 import txstore.celery  # noqa: F401 (the Celery app that sends the tasks)
 from docs.examples.analytics.payments import ROWS, Revenue
-from monitoring.server.management.bulk import progress_bar
 from txstore import map_reduce
+from txstore.server.management.bulk import progress_bar
 
 
 def by_day_and_customer(day: str, customer: int, amount: str) -> Iterator[tuple[tuple[date, int], Decimal]]:

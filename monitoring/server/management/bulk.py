@@ -7,40 +7,21 @@ import signal
 import threading
 import time
 from argparse import ArgumentTypeError
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
-from rich.console import Console
-from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
 from monitoring.server.backups import configured
 from monitoring.server.backups.archive import Archive
 from monitoring.server.backups.jobs import DEFAULT_CONCURRENCY, ParallelJobs
 from txstore.config.environment import archive_location
+from txstore.server.management.bulk import progress_bar
 from txstore.wording import counted
 
 INTERRUPTED = 130  # the exit status after Ctrl-C, as in shells
 TIMEOUT_S = 60.0  # for each batch or page
-
-
-@contextmanager
-def progress_bar(title: str) -> Iterator[Callable[..., None]]:
-    """Shows a progress bar during the block, and yields the function that updates it.
-
-    That function takes the number of rows so far, their share of the whole (0 to 1) if that is known, and a new title.
-    """
-    console = Console(stderr=True)
-    message = TextColumn("{task.description}: {task.fields[rows]}", markup=False)
-    columns = message, BarColumn(), TaskProgressColumn(), TimeElapsedColumn()
-    with Progress(
-        *columns, console=console, transient=True, redirect_stdout=False, disable=not console.is_terminal
-    ) as progress:
-        task = progress.add_task(title, total=None, rows=counted(0, "row"))
-        yield lambda rows, share=None, title=None: progress.update(
-            task, total=share and 1, completed=share, description=title, rows=counted(rows, "row")
-        )
 
 
 @contextmanager

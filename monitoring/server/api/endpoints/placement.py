@@ -149,7 +149,7 @@ class SplitView(StoreView):
         return Placement.of(run_in_worker(audit.split_shard, [shard], user, Via.REST, body.timeout_ms / 1000))
 
 
-class MovesView(StoreView):
+class GroupMovesView(StoreView):
     """Orders the move of a replica, or cancels a move or a split."""
 
     required_permissions = {"POST": OPERATE, "DELETE": OPERATE}

@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from msgspec.structs import asdict
 
 from monitoring.server import store
-from monitoring.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, signals_as_ctrl_c, summary
+from monitoring.server.management.bulk import INTERRUPTED, TIMEOUT_S, signals_as_ctrl_c, summary
 from monitoring.server.management.load_checkpoint import Checkpoint, Position
 from txstore.client import Cluster
 from txstore.client.blocking import table_layout
@@ -25,6 +25,7 @@ from txstore.client.loading import batch_key, committed_text, is_row_error
 from txstore.errors import KeyReused, NotFound, StoreError, TxnOutcome
 from txstore.protocol import ids
 from txstore.protocol.requests import DEFAULT_DATABASE, TxnState
+from txstore.server.management.bulk import progress_bar
 from txstore.wording import counted
 
 # By default the store keeps an idempotency key for an hour. The rest of that is left for the retries of a batch.

@@ -16,6 +16,7 @@ from monitoring.server.models import Via
 from monitoring.server.undo.report import Report
 from monitoring.server.undo.reversal import DEFAULT_LIMIT, Undo, configured_archive, open_undo, parse_transaction
 from txstore.errors import StoreError, TxnOutcome
+from txstore.server.management.bulk import progress_bar
 from txstore.wording import counted
 
 REPEAT = "Run the command again: it says whether the undo has happened, and never applies it twice."
@@ -120,7 +121,7 @@ class Command(BaseCommand):
 
 @contextmanager
 def _progress(undo: Undo) -> Iterator[None]:
-    with bulk.progress_bar("beginning") as show:
+    with progress_bar("beginning") as show:
         undo.show = lambda step, rows: show(rows, title=step)
         yield
 

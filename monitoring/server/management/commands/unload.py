@@ -7,10 +7,11 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from monitoring.server import store
-from monitoring.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, signals_as_ctrl_c, summary
+from monitoring.server.management.bulk import INTERRUPTED, TIMEOUT_S, signals_as_ctrl_c, summary
 from txstore.client.bulk.layout import FORMATS
 from txstore.errors import StoreError
 from txstore.protocol.requests import DEFAULT_DATABASE
+from txstore.server.management.bulk import progress_bar
 
 
 class Command(BaseCommand):

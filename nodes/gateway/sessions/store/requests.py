@@ -28,6 +28,7 @@ from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Reply, Request, Result, Results, TxnState, TxnStatus
+from txstore.protocol.timing import ExponentialDelay
 
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
 FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
@@ -202,7 +203,7 @@ class _Tries:
         self.left_ms = timeout_ms
         self._requester = requester
         self._deadline = deadline_after(requester.gateway.host.now, timeout_ms)
-        self._pause_s = FIRST_PAUSE_S
+        self._delay = ExponentialDelay(FIRST_PAUSE_S, MAX_PAUSE_S)
 
     async def pause(self, reason: Reason, failure: Exception) -> bool:
         """Returns whether the request should be tried again after this failure, and first pauses if so."""
@@ -215,8 +216,8 @@ class _Tries:
         if self.left_ms < 2_000 * MAX_PAUSE_S:
             return False
         self.priority = self.priority or priority_in(failure)
-        await requester.wait(requester.tasks.timer(self._pause_s * (1 + requester.tasks.random()) / 2))
-        self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+        await requester.wait(requester.tasks.timer(self._delay.seconds * (1 + requester.tasks.random()) / 2))
+        self._delay.double()
         if requester.interrupts is not None:
             requester.interrupts.check_request()
         return True

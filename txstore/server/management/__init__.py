@@ -1,0 +1,1 @@
+"""Holds the part of the commands that users' programs may call too."""
