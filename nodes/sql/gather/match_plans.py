@@ -84,8 +84,11 @@ class PlanMatches(msgspec.Struct, array_like=True, tag="plan matches"):
         if self._first.column < 0:
             return True
         compared = reads.compared_of(read.stored.table, self._first.column)
-        whole = costs.choose(read.stored, read.row_filter(), read.statistics)[0]
-        if not costs.is_known(read.statistics) or whole.cost < len(keys) * costs.ENTRY_COST * (wanted + MIN_SAVED_ROWS):
+        row_filter = read.row_filter()
+        if row_filter.is_empty or not costs.is_known(read.statistics):
+            return False
+        whole = costs.choose(read.stored, row_filter, read.statistics)[0]
+        if whole.cost < len(keys) * costs.ENTRY_COST * (wanted + MIN_SAVED_ROWS):
             return False
         one = costs.choose(read.stored, self._read_of(keys[0], wanted).row_filter(), read.statistics)[0]
         is_by_key = compared in one.path.keys[: one.path.depth]

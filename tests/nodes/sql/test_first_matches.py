@@ -19,6 +19,7 @@ NARROW = [
     f"SELECT id, EXISTS (SELECT {OF_TEAM} AND due > 100) FROM teams AS m",
     f"SELECT id FROM teams AS m WHERE name <> '' AND EXISTS (SELECT {OF_TEAM})",
     f"SELECT id FROM teams AS m WHERE NOT EXISTS (SELECT {OF_TEAM})",
+    f"SELECT id FROM teams AS m WHERE NOT EXISTS (SELECT {OF_TEAM} AND owner = ANY('{{}}'))",
     "SELECT id FROM teams WHERE id < 9 AND id NOT IN (SELECT team FROM tickets)",
     f"SELECT id, (SELECT title {OF_TEAM} ORDER BY t.id DESC LIMIT 1 OFFSET 1) FROM teams AS m",
     f"SELECT id, (SELECT title {OF_TEAM} AND title LIKE '%7' ORDER BY t.id LIMIT 1) FROM teams AS m WHERE id = 2",
