@@ -178,6 +178,7 @@ class CandidateFinder:
         occurrences = Counter([self._by_location[path.node["location"]] for path in paths])
         by_literal: dict[int, list[Candidate]] = {}
         in_alternatives = set()
+        columns = set()
         for path in paths:
             at = self._by_location[path.node["location"]]
             if not self._may_be_merged_with_effects(path):
@@ -186,9 +187,14 @@ class CandidateFinder:
                 )
             if _is_in_alternative(path):
                 in_alternatives.add(at)
+            if path.parent is not None and path.parent.node[""] == "TARGETENTRY":
+                columns.add(at)
         for group in self._equal_literals():
+            is_merged = not occurrences.keys() >= set(group)
+            if is_merged and not columns.isdisjoint(group):
+                continue  # the tree of `SELECT a, 2 AS b … ORDER BY a, 2` does not show that the last 2 is a position
             # PostgreSQL takes a condition out of an OR if all its branches have it, and may then use an index.
-            is_tied = not occurrences.keys() >= set(group) or in_alternatives.issuperset(group)
+            is_tied = is_merged or in_alternatives.issuperset(group)
             for members in [group] if is_tied else [[at] for at in group]:
                 candidates = [candidate for at in members for candidate in by_literal.get(at, ())]
                 count = len([candidate for candidate in candidates if candidate.element <= 0])
@@ -307,6 +313,11 @@ class CandidateFinder:
             return []
         candidates = [self._candidate(at, number, elements[number], value) for number, value in enumerate(values)]
         safe = [candidate for candidate in candidates if candidate and self._has_safe_casts(candidate, False)]
+        # An integer beyond BIGINT turns the column into a NUMERIC, so that later lists could use no key.
+        if self._split.kinds[at] == INTEGER_LIST and any(
+            candidate.type == NUMERIC and candidate.node[""] == "CONST" for candidate in safe
+        ):
+            return []
         return safe if len(safe) == len(values) else []
 
     # -- its place

@@ -276,6 +276,22 @@ def test_long_lists_share_a_plan(pair: DatabasePair, counts: tuple[int, ...]) ->
     compare(pair, "SELECT id FROM t WHERE id IN (@) ORDER BY 1", [f"{lists[0]}, 9223372036854775808"])
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        "SELECT u, @ AS x, -id FROM t WHERE id = 1 ORDER BY u, @",
+        "SELECT DISTINCT ON (u, @) u, @ AS x, id FROM t WHERE id = 1",
+    ],
+)
+def test_the_position_of_a_column_is_no_value_even_if_the_column_equals_it(pair: DatabasePair, text: str) -> None:
+    compare(pair, text, ["2", "3", "4"])
+
+
+def test_a_list_with_a_huge_number_leaves_the_key_to_later_lists(pair: DatabasePair) -> None:
+    compare(pair, "SELECT id AS sought FROM t WHERE id IN (@)", ["9223372036854775808, 1"])
+    assert len(submit(pair, "SELECT id AS sought FROM t WHERE id IN (2, 2)").shards) == 1
+
+
 def test_equal_values_make_one_call_of_a_volatile_function(pair: DatabasePair) -> None:
     submit(pair, "SELECT random() + 1 FROM t ORDER BY random() + 2")
     (result,) = submit(pair, "SELECT random() + 1 FROM t ORDER BY random() + 1").results
