@@ -70,9 +70,13 @@ class SplitText:
         self.pieces, self.literals = split_literals(sql)
         self.kinds = [literal and _kind(literal) for literal in self.literals]
 
-    def shape(self) -> int:
-        """Returns a hash that ignores the values of the literals."""
-        return hash((*self.pieces, *self.kinds))
+    def shape(self) -> tuple[str, ...]:
+        """Returns the text between the literals, and the kinds of these.
+
+        `id = 7` and `id = 8` have the same shape. A negative or a large number is of another kind, because it needs
+        another template, which must not displace the first.
+        """
+        return self.pieces + tuple(self.kinds)
 
     def replaced(self, replacements: dict[int, str]) -> str:
         """Returns the text with other strings in place of the literals at these positions."""

@@ -168,7 +168,7 @@ class PlanCache:
         if (binder := self.get(key, catalog)) is not None:
             return statement, binder
         split = _split(statement, key[0])
-        shape = None if split is None else self._shapes.get(split.shape())
+        shape = None if split is None else self._shapes.get(hash(split.shape()))
         if split is None or shape is None or shape.template is None:
             return None
         binder = self.get(_template_key(statement, split, shape.template), catalog)
@@ -222,7 +222,7 @@ class PlanCache:
         return binder
 
     def _shape_of(self, split: SplitText) -> _Shape:
-        key = split.shape()
+        key = hash(split.shape())
         shape = self._shapes.get(key)
         if shape is None:
             shape = _Shape()

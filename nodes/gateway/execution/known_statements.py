@@ -167,7 +167,7 @@ class KnownStatements:
         if (known := self._known.get((scope, sql))) is not None:
             return known, None
         text = SplitText(sql)
-        known = self._known.get((scope, _shape_of(text)))
+        known = self._known.get((scope, text.shape()))
         if known is not None and known.fits(text):
             return known, text
         return None, None
@@ -204,7 +204,7 @@ class KnownStatements:
         self._beginnings.add(sql[:BEGINNING])
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
-        key = sql if binder.plan.template is None else _shape_of(text)
+        key = sql if binder.plan.template is None else text.shape()
         if (scope, key) not in self._known:
             self._used_bytes += STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql)
         self._known[scope, key] = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
@@ -220,15 +220,6 @@ class KnownStatements:
             return None
         bound_statements = prepare(1, [cached].__getitem__, gateway.host.shards, 0).bound_statements
         return (cached[1], bound_statements[0]) if bound_statements else None
-
-
-def _shape_of(text: SplitText) -> tuple[str, ...]:
-    """Returns the key of a template: the text between the literals, and the kinds of these.
-
-    `id = 7` and `id = 8` have the same shape. A negative or a large number is of another kind, because it needs another
-    template, which must not displace the first.
-    """
-    return text.pieces + tuple(text.kinds)
 
 
 def _is_short(bound: BoundStatement) -> bool:
