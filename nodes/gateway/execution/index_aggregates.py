@@ -55,6 +55,7 @@ async def _behind_index(
     stored = plan.tables[0]
     read = PlanRead(context, stored, plan.scans[0], gathered.values, plan.parameters)
     read.statistics = reads.estimator.of(stored.table)
+    read.is_locking = reads.estimator.is_locking and not context.at_snapshot
     if plan.aggregation is Aggregation.OF_KEYS:
         index_only = await reads.compute(AggregateEntries(read, bound.fragments))
         if index_only is not None:

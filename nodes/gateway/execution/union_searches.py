@@ -106,4 +106,5 @@ def _read_of(
     following = [equal.source[1] for later in search.scans[step + 1 :][:1] for equal in later.equal if equal.source]
     read.projection = tuple(following or search.columns)
     read.statistics = reads.estimator.of(stored.table)
+    read.is_locking = reads.estimator.is_locking and not context.at_snapshot
     return read
