@@ -112,7 +112,10 @@ def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     """Returns a table with its parts, and all that these need. Raises BackupError."""
     tables = [obj for obj in definitions if obj.name == name and obj.kind == TABLE and not is_system(obj)]
     if not tables:
-        raise BackupError(f"there was no table {name} at that time: give the name that it had then, as in shop.orders")
+        raise BackupError(
+            f"there was no table {name} at that time: give the name that it had then, with its schema unless that is "
+            "public, and its database after --database"
+        )
     return with_needs(definitions, tables)
 
 
