@@ -41,7 +41,7 @@ from nodes.sql.plan import (
 from nodes.sql.row_counts import counted_rows, counting_fragment, search_of_write
 from nodes.sql.schema import TableDef
 from nodes.sql.values import types
-from txstore.errors import SnapshotTooOld
+from txstore.errors import BadRequest, SnapshotTooOld
 from txstore.protocol.requests import Isolation, Result, Statement
 from txstore.protocol.workload import EvaluatedBy
 
@@ -137,7 +137,8 @@ async def direct(
             await reads.statements.merge([bound], rows, reads.user, reads.deadline)
             explanation.rows = bound.row_count
     elif table is not None and read is not None and bound.kind != PlanKind.SELECT:
-        await _search_for_write(gateway, reads, bound, table, read)
+        with suppress(BadRequest):  # as in `_counted_reads`
+            await _search_for_write(gateway, reads, bound, table, read)
     time_us = reads.statements.clock_us() - begun_us
     explanation.time_ms = time_us / 1000
     figures = {}
@@ -186,14 +187,15 @@ def _snapshot_for_counts(gateway: Services, reads: ShardReads) -> SnapshotAccess
 async def _counted_reads(gateway: Services, reads: ShardReads) -> list[LoggedRead] | None:
     """Returns the logged reads, with exact counts of the rows that the shards have looked at (row_counts.py).
 
-    The shards' estimates stay if no snapshot has the statement's tables.
+    The shards' estimates stay if no snapshot has the statement's tables, or if a condition fails there. That may happen
+    for a row that the transaction itself has changed or deleted.
     """
     if reads.log is None:
         return None
     if (snapshot := _snapshot_for_counts(gateway, reads)) is None:
         return reads.log.reads
     for read in reads.log.reads:
-        with suppress(StalePlan, SnapshotTooOld):
+        with suppress(StalePlan, SnapshotTooOld, BadRequest):
             parts = together([{logged.shard: [counting_fragment(logged.fragment)]} for logged in read.fragments])
             by_shard = await snapshot.run(parts, reads.deadline) if parts else {}
             answers = {shard: iter(decoded(encoded)) for shard, encoded in by_shard.items()}

@@ -135,3 +135,12 @@ def test_pg_stat_statements_counts_the_plans_of_a_prepared_statement(session):
     figures = "SELECT calls, plans, total_plan_time FROM pg_stat_statements WHERE query ~ '^SELECT price AS planned'"
     ((calls, plans, planning_ms),) = session.execute(figures)
     assert (calls, 0 < plans < calls, planning_ms > 0) == (5, True, True)
+
+
+@pytest.mark.parametrize("head", ["SELECT id FROM orders", "UPDATE orders SET price = 1"])
+def test_a_row_that_its_transaction_has_deleted_cannot_fail_an_explain(session, head):
+    with session.transaction(force_rollback=True):
+        session.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+        session.execute("DELETE FROM orders WHERE id = 7")
+        assert explained(session, f"{head} WHERE 10 / (price - 7) = 1")["Evaluator"] == "shards"
+        assert session.execute("SELECT id FROM orders WHERE 10 / (price - 7) = 10").fetchall() == [(8,)]
