@@ -41,8 +41,8 @@ class AccessPath:
     - It `is_bounded` if a range, a pattern or IS NOT NULL restricts the next key.
     - `order` is as much of the filter's order as it can sort by, in the columns of the index if it has one. It
       `is_ordered` if it finds its rows in that order, so that it can stop after the first ones.
-    - `served` has the expressions and the `other_conditions` that it applies. It `is_exact` if it finds no other rows
-      than the wanted ones.
+    - It applies the equalities of the expressions in `served`, and the conditions in `applied`. A boolean expression
+      can be in either, with different meanings. It `is_exact` if it finds no other rows than the wanted ones.
     - A partial index serves only if the expressions in `allowed` have no other values than these literals.
     """
 
@@ -56,6 +56,7 @@ class AccessPath:
     is_full_order: bool = True
     is_ordered: bool = False
     served: set[str] = field(default_factory=set)
+    applied: set[str] = field(default_factory=set)
     is_exact: bool = False
     allowed: dict[str, frozenset[str]] = field(default_factory=dict)
 
@@ -133,12 +134,12 @@ def index_path(index: TableDef, table: TableDef, row_filter: RowFilter) -> Acces
     path.tested = {compared: value for compared, value in path.tested.items() if compared in path.keys[:depth]}
     path.is_unique = detail.is_unique and depth == len(path.keys) and None not in path.tested.values()
     path.served.update(path.keys[:depth])
-    path.served.update([tests[name][1] for name in columns[:depth] if name in tests])
+    path.applied.update([tests[name][1] for name in columns[:depth] if name in tests])
     if depth < len(path.keys):
         not_null = f"({columns[depth]} IS NOT NULL)"
         bounded = [bound[0] for bound in [*row_filter.ranges, *row_filter.patterns]]
         path.is_bounded = path.keys[depth] in bounded or not_null in row_filter.conjuncts
-        path.served.add(not_null)
+        path.applied.add(not_null)
     _add_order(path, index, table, row_filter)
     path.is_exact = detail.is_lossless and _serves_all(path, row_filter)
     return path
@@ -150,7 +151,8 @@ def _serves_all(path: AccessPath, row_filter: RowFilter) -> bool:
     return (
         row_filter.is_complete
         and len(set(compared)) == len(compared)
-        and path.served.issuperset([*compared, *row_filter.other_conditions])
+        and path.served.issuperset(compared)
+        and path.applied.issuperset(row_filter.other_conditions)
         and all(expression in path.keys[path.depth :][:1] for expression, _, _ in row_filter.ranges)
     )
 
@@ -194,13 +196,15 @@ def _implies(row_filter: RowFilter, condition: str, path: AccessPath) -> bool:
     is_stated = condition in row_filter.conjuncts
     compared = [exprs[0] for exprs, _ in row_filter.equal if len(exprs) == 1]
     if is_stated:
-        path.served.add(condition)
+        path.applied.add(condition)
     elif listed is not None and listed[0] in compared and listed[0] not in path.allowed:
         path.allowed[listed[0]] = listed[1]
     else:
         compared += [bound[0] for bound in [*row_filter.ranges, *row_filter.patterns]]
         return any(condition == f"({expression} IS NOT NULL)" for expression in compared)
-    if listed is not None and (is_stated or len(listed[1]) == 1):
+    # A stated test, such as `NOT x`, says nothing about an equality `x = $1` beside it.
+    is_beside_equality = is_stated and (test := tested_column(condition)) is not None and test[0] in compared
+    if listed is not None and (is_stated or len(listed[1]) == 1) and not is_beside_equality:
         path.served.add(listed[0])
     return True
 

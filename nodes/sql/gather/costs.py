@@ -226,7 +226,7 @@ class _Estimate:
         bounded = path.keys[path.depth] if path.is_bounded else ""
         passing = prod([share for compared, share in self._equalities().items() if compared not in path.served])
         passing *= prod([self._range_selectivity(compared, True) for compared in self._bounded if compared != bounded])
-        others = [condition for condition in self._others if condition not in path.served]
+        others = [condition for condition in self._others if condition not in path.applied]
         tests = [access_paths.tested_column(condition) for condition in others]
         for column, value in [test for test in tests if test is not None] if self._is_known else ():
             is_null = value is None

@@ -132,3 +132,20 @@ def test_an_unselective_index_is_not_tried(databases, sql, params):
 def test_an_empty_list_in_a_subquery_finds_nothing(databases):
     subquery = "SELECT FROM orders WHERE upper(code) = ANY('{}') AND show = s.id"
     compare(databases, f"SELECT s.name FROM shows AS s WHERE NOT EXISTS ({subquery}) ORDER BY s.id", [])
+
+
+def test_a_condition_is_not_mistaken_for_an_equality_of_its_value(databases):
+    """If an index seemed to apply both, its entries would be counted or skipped without a look at their rows."""
+    databases.run("CREATE TABLE tasks (id INT PRIMARY KEY, list INT, done INT, is_open BOOLEAN, is_mine BOOLEAN)")
+    databases.run("INSERT INTO tasks SELECT n, n / 9, nullif(n % 3, 0), n % 2 = 0, true FROM generate_series(1, 999) n")
+    for index in ("(list, done)", "(list) WHERE is_open", "(list) WHERE NOT is_mine"):
+        databases.run(f"CREATE INDEX ON tasks {index}")
+    databases.run("UPDATE tasks SET is_mine = false WHERE id % 4 = 0")
+    for condition, params in [
+        ("(done IS NOT NULL) = $1", [True]),
+        ("is_open AND is_open = $1", [False]),
+        ("is_mine AND is_mine = $1", [False]),
+        ("is_mine AND NOT is_mine", []),
+    ]:
+        compare(databases, f"SELECT count(*) FROM tasks WHERE list = 2 AND {condition}", params)
+        compare(databases, f"SELECT id FROM tasks WHERE list = 2 AND {condition} ORDER BY id LIMIT 2 OFFSET 2", params)
