@@ -372,6 +372,9 @@ class Executor:
         """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
         if all(bound.is_direct for bound in bound_statements):  # a single step that fails undoes itself
             return await self._direct(bound_statements)
+        for bound in bound_statements if access.repeatable_ts else ():
+            if bound.gathered is not None:
+                bound.gathered = isolation.without_index_only_reads(bound.gathered)
         with access.atomic():
             return await access.with_verified_errors(self.run(bound_statements), self._deadline)
 

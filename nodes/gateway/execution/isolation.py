@@ -17,12 +17,14 @@ from enum import Enum, auto
 from functools import partial
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import BoundStatement, InlineInsert, InlineUpdate, PlanKind
+from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, InlineInsert, InlineUpdate, PlanKind
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
 
@@ -105,6 +107,19 @@ def named_keys(bound: BoundStatement) -> int:
     if bound.gathered is not None:
         return 1
     return sum([not lock.is_intention for fragment in bound.fragments.values() for lock in fragment.locks])
+
+
+def without_index_only_reads(gathered: GatherStatement) -> GatherStatement:
+    """Returns the statement with a plan that neither counts nor skips index entries without reading their rows.
+
+    REPEATABLE READ needs that UNDER_LOCKS, because only the row of an entry shows that it is newer than the snapshot.
+    """
+    plan = gathered.plan
+    if plan.aggregation is Aggregation.OF_KEYS:
+        plan = replace(plan, aggregation=Aggregation.OF_ROWS)
+    if plan.top_n is not None and plan.top_n.may_skip:
+        plan = replace(plan, top_n=replace(plan.top_n, offset_parameter=-1, offset_start=-1))
+    return gathered if plan is gathered.plan else replace(gathered, plan=plan)
 
 
 class SnapshotSearch:

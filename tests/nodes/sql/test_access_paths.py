@@ -7,6 +7,8 @@ import re
 import pytest
 
 from tests.nodes.sql.differential import DatabasePair, difference
+from txstore.errors import Conflict
+from txstore.protocol.requests import Isolation, Statement
 
 ORDERS = 3_000
 TABLES = f"""
@@ -149,3 +151,31 @@ def test_a_condition_is_not_mistaken_for_an_equality_of_its_value(databases):
     ]:
         compare(databases, f"SELECT count(*) FROM tasks WHERE list = 2 AND {condition}", params)
         compare(databases, f"SELECT id FROM tasks WHERE list = 2 AND {condition} ORDER BY id LIMIT 2 OFFSET 2", params)
+
+
+@pytest.mark.parametrize(
+    "query", ["count(*) FROM events WHERE kind = 2", "id FROM events WHERE kind = 2 ORDER BY id LIMIT 1 OFFSET 5"]
+)
+def test_repeatable_read_under_locks_sees_no_new_entry(databases, query):
+    client = databases.ours.client
+    for sql in [
+        "DROP TABLE IF EXISTS events, counters",
+        "CREATE TABLE counters (id SERIAL PRIMARY KEY, n BIGINT)",
+        "CREATE TABLE events (id INT PRIMARY KEY, kind INT)",
+        "CREATE INDEX ON events (kind)",
+        "INSERT INTO counters DEFAULT VALUES",
+        "INSERT INTO events SELECT n, n / 9 FROM generate_series(1, 999) AS n",
+    ]:
+        client.execute(sql)
+    # A write with setval cannot search a snapshot, so all statements of its call lock what they search.
+    texts = ["UPDATE counters SET n = setval('counters_id_seq', 5)", f"SELECT {query}"]
+    statements = [Statement(sql, isolation=Isolation.REPEATABLE_READ) for sql in texts]
+    transaction = client.transaction()
+    transaction.begin()
+    try:
+        transaction.submit(statements[1:])
+        client.execute("INSERT INTO events VALUES (0, 2)")
+        with pytest.raises(Conflict):
+            transaction.submit(statements)
+    finally:
+        transaction.rollback()
