@@ -7,11 +7,15 @@ A condition on a variable may be moved down to its scan if that removes whole re
 holds for joins, sorts and the branches of a UNION. It holds for a key of GROUP BY, DISTINCT or PARTITION BY, because
 all rows of a group go together, unless they are equal only under a folding (values/collations.py). It never holds below
 a LIMIT, where other rows would move up, or in a CTE, which other scans read too.
+
+The rows of other scans may still form a part of a group that is not needed. PostgreSQL computes its result before it
+discards that. So no condition is moved below an expression such as `1 / sum(x)`, which may fail for that part alone.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from nodes.sql import tree
@@ -58,6 +62,9 @@ _PASS_THROUGH = (*ROW_BY_ROW, *_APPENDS, *_KEY_FIELDS, "LIMIT", "CTESCAN")  # th
 _TYPMOD_HEADER = 4  # PostgreSQL adds this to the length of a VARCHAR
 # `OidResolver.function` puts a dot in front of the name of a user's function, and any of these may have effects.
 _MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
+# These operators and functions may fail if their last argument is 0 or negative.
+_PARTIAL_FUNCTIONS = ("/", "%", "div", "mod", "ln", "log", "log10", "sqrt")
+_OVER_MANY_ROWS = ("AGGREF", "WINDOWFUNC", "SUBPLAN")
 
 
 @dataclass(frozen=True)
@@ -163,8 +170,21 @@ class Lineage:
         """Returns whether the node works on groups, in each of which all rows have the same value of the variable."""
         if (prefix := _KEY_FIELDS.get(node[""])) is None or self._has_folded_keys(node):
             return False
+        if self.may_fail_on_fewer_rows(tree.walk([node["targetlist"], node["qual"]])):
+            return False
         # A grouped query shows no columns but those on which its groups agree.
         return prefix == "grp" or variable["varattno"] in (node[f"{prefix}ColIdx"] or ())
+
+    def may_fail_on_fewer_rows(self, nodes: Iterable[Node]) -> bool:
+        """Returns whether one of the nodes takes an aggregate or a subquery as a divisor, or takes its log or root."""
+        for node in nodes:
+            if node[""] in ("OPEXPR", "FUNCEXPR"):
+                is_operator = node[""] == "OPEXPR"
+                name = self.names.operator(node["opno"]) if is_operator else self.names.function(node["funcid"])
+                operands = tree.walk(node["args"][-1]) if name in _PARTIAL_FUNCTIONS else ()
+                if any(operand[""] in _OVER_MANY_ROWS for operand in operands):
+                    return True
+        return False
 
     def groups_by_key(self, node: Node, scan: int) -> bool:
         """Returns whether the node is a GROUP BY or a DISTINCT, none of whose groups has two rows of the scan."""

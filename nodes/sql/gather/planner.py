@@ -115,7 +115,7 @@ class GatherPlanner:
                 collector.add_whole_filter(writes[0]["lefttree"])
         if not plan.skip_locked_scans:
             add_first_matches(plan, collector)
-            add_implied_equalities(plan)
+            add_implied_equalities(plan, collector.lineage, nodes)
         plan.rounds = rounds_of(plan, collector.covered)
         self._add_projections(statement["permInfos"] or [])
 

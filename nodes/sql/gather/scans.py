@@ -122,6 +122,9 @@ class ScanCollector:
                 params = _bind_params(params, [param["paramno"] for param in nest_params], origins)
             for child in [node[name]] if isinstance(node.get(name), dict) else node.get(name) or ():
                 self._visit(child, params)
+        if node.get("resconstantqual") and id(node["lefttree"]) in self.lineage.positions:
+            # PostgreSQL has moved the conditions without a column, such as `$1 > 0`, out of the scan's filter.
+            self.scans[self.lineage.positions[id(node["lefttree"])]].is_complete = False
         if node[""] in JOINS and not self.lineage.has_effects_below(node):
             self._add_join(node)
         is_ungrouped_aggregate = node[""] == "AGG" and node["numCols"] == "0" and not node["groupingSets"]

@@ -6,22 +6,29 @@ the order of the reads does not depend on PostgreSQL's order of the joins.
 The rule follows from the invariant of scans.py. Restricting b changes no answer, and then b has only these values, so
 restricting a to them changes none either. That holds whether or not b is restricted in the end. It holds for outer
 joins too, because an equality restricts only the side whose unmatched rows are discarded.
+
+But b may then have rows whose partners in a are missing. So the rule does not apply if that could cause an error, as in
+a division by their count.
 """
 
 from __future__ import annotations
 
 from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.lineage import Lineage
 from nodes.sql.plan import EqualityFilter, GatherPlan
+from nodes.sql.tree import Node
 
 MAX_IMPLIED = 4  # equalities for one scan
 
 
-def add_implied_equalities(plan: GatherPlan) -> None:
-    """Adds to the plan's scans what follows from their equalities.
+def add_implied_equalities(plan: GatherPlan, lineage: Lineage, nodes: list[Node]) -> None:
+    """Adds to the plan's scans what follows from their equalities. `nodes` are all those of PostgreSQL's plan.
 
     Each equality costs time in every run. So it adds only those by which a key or an index can search, and bypasses a
     scan only if none can search that.
     """
+    if len(plan.scans) < 2 or lineage.may_fail_on_fewer_rows(nodes):
+        return
     given = [list(scan.equal) for scan in plan.scans]
     leading = [_leading_columns(plan, scan.table) for scan in plan.scans]
     for number, scan in enumerate(plan.scans):

@@ -78,14 +78,12 @@ class ChooseUnions(msgspec.Struct, array_like=True, tag="choose unions"):
         cost = 0.0
         key_count = 0.0
         for branch in union.branches:
-            if cost + ROUND_COST >= alone.cost or key_count > MAX_KEYS:
-                return 0.0, []
             estimate, search = min([(self._estimate(option), option) for option in branch], key=lambda pair: pair[0])
             searches.append(search)
             cost += estimate.cost
             key_count += estimate.rows
-        if cost + ROUND_COST >= alone.cost or key_count > MAX_KEYS:
-            return 0.0, []
+            if cost + ROUND_COST >= alone.cost or key_count > MAX_KEYS:
+                return 0.0, []
         joins = [self._estimate(search).cost for search in union.rivals[1:]]
         to_beat = min(alone.cost, self._walk_cost(union.scan, alone.rows / max(key_count, 1.0)), *joins)
         return to_beat - cost - ROUND_COST, searches

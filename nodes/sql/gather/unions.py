@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from nodes.sql import tree
 from nodes.sql.gather import access_paths
-from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.lineage import (
     DISCARDED,
     DRIVING,
@@ -370,8 +370,7 @@ class _NodeUnions:
     def _is_indexed(self, scan: Scan, compared: str) -> bool:
         """Returns whether the expression is part of the primary key or of an index of the scan's table."""
         stored = self._plan.tables[scan.table]
-        keys = [key.compared for index in stored.indexes for key in detail_of(index).keys]
-        return compared in keys + [stored.table.columns[column].sql for column in stored.table.primary_key]
+        return any(compared in key_expressions(stored.table, index) for index in [None, *stored.indexes])
 
     def _searches(self, ways: list[list[Steps]]) -> list[KeySearch]:
         """Returns the searches for these ways to the target. A last step that would look up whole keys is left out."""

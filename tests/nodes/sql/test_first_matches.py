@@ -77,6 +77,12 @@ def test_the_shards_aggregate_what_an_index_finds(databases, sql, max_rows):
     assert tracker.rows_read(databases.ours, sql) <= max_rows + SHARDS  # each counts at least its answer
 
 
+@pytest.mark.parametrize("condition", ["$1 > 3", "team = $1", "$1 > 3 GROUP BY id % 2"])
+def test_a_count_of_entries_applies_the_conditions_that_postgresql_tests_only_once(databases, condition):
+    for value in (2, 3, 9999):
+        tracker.compare(databases, f"SELECT count(*) FROM tickets WHERE team = $2 AND {condition}", [value, 2])
+
+
 def test_these_reads_see_their_transaction_and_their_snapshot(databases):
     statements = [*AGGREGATES, NARROW[6], NARROW[10]]
     before = databases.ours.client.query("SELECT count(*) FROM tickets").session_token

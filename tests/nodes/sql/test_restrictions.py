@@ -53,6 +53,19 @@ WHOLE = [
     """SELECT n.* FROM tickets AS t JOIN (SELECT DISTINCT ON (words) * FROM notes ORDER BY words, id) AS n
         ON n.ticket = t.id WHERE owner = 5""",
 ]
+# Each of these would fail if it had only a part of a group that it discards.
+DIVISIONS = [
+    """SELECT share FROM tickets AS t JOIN (SELECT team, 1000 / (count(*) - 1) AS share FROM tickets GROUP BY team) AS s
+        ON s.team = t.owner WHERE t.id = 2""",
+    """SELECT id FROM tickets WHERE id = 2
+        AND (due < 0 OR owner IN (SELECT team FROM tickets GROUP BY team HAVING ln(count(*) - 1) > 0))""",
+    """SELECT share FROM tickets AS t
+        JOIN (SELECT id, team, 1000 / (count(*) OVER (PARTITION BY team) - 1) AS share FROM tickets) AS s
+        ON s.team = t.owner AND s.id < 9 WHERE t.id = 2""",
+    """SELECT t.id FROM tickets AS t JOIN watchers AS w ON w.person = t.parent
+        WHERE t.id IN (2, 4, 6) AND w.person IN (1, 2)
+        AND 6 / (SELECT count(*) FROM notes WHERE ticket = t.parent) > 0""",
+]
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +82,11 @@ def test_the_keys_of_a_table_restrict_its_subquery(databases, sql):
 
 @pytest.mark.parametrize("sql", WHOLE)
 def test_a_subquery_keeps_the_other_rows_that_decide_its_result(databases, sql):
+    tracker.compare(databases, sql)
+
+
+@pytest.mark.parametrize("sql", DIVISIONS)
+def test_rows_that_are_left_out_cause_no_division_by_zero(databases, sql):
     tracker.compare(databases, sql)
 
 
