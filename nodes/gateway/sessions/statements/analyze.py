@@ -18,6 +18,7 @@ from nodes.postgres.catalog.oids import table_oid
 from nodes.sql.schema import EntryKind, TableDef
 from txstore.errors import StoreError
 from txstore.protocol import temporary
+from txstore.protocol.lexer import tokenize
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import MAX_TIMEOUT_MS
 from txstore.protocol.workload import SYSTEM_PREFIX
@@ -72,7 +73,7 @@ async def _table_names(session: SqlSession, tokens: TokenStream) -> list[str]:
 
 async def _tables(session: SqlSession, names: list[str]) -> list[TableDef]:
     """Returns the committed tables among those with these names. Without names, it returns all of the database."""
-    oids = {await session.runner.evaluate(_FIND_OID, [name]) for name in names}
+    oids = {await session.runner.evaluate(_FIND_OID, [_without_database(name)]) for name in names}
     await session.transactions.current_catalog()
     context = session.settings.context
     tables = [
@@ -84,6 +85,11 @@ async def _tables(session: SqlSession, names: list[str]) -> list[TableDef]:
         and temporary.schema_of(entry.name) in ("", context.temp_schema)
     ]
     return [table for table in tables if not names or str(table_oid(table)) in oids]
+
+
+def _without_database(name: str) -> str:
+    """Returns at most the schema, the dot and the table of a name, because a REGCLASS takes no database."""
+    return name[tokenize(name)[-3:][0].start :]
 
 
 def _permitted(session: SqlSession, tables: list[TableDef], verb: str) -> list[TableDef]:
