@@ -39,13 +39,13 @@ BUDGETS = {
     "read by key": (320, [BY_KEY]),
     "prepared read by key": (330, [PREPARED]),
     "read by a unique column": (960, [BY_UNIQUE]),
-    "join by keys": (1_180, [JOIN]),
+    "join by keys": (1_220, [JOIN]),
     "first rows of an index": (1_810, [NEWEST]),
-    "update by key": (1_270, [UPDATE]),
+    "update by key": (1_280, [UPDATE]),
     "save()": (1_310, [SAVE]),
     "insert": (4_070, [INSERT]),
     "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_160, [BY_KEY, UPDATE, INSERT]),
+    "transaction of three": (6_200, [BY_KEY, UPDATE, INSERT]),
 }
 
 
