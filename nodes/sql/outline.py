@@ -6,7 +6,8 @@ a scan instead of an index that finds too many rows. EXPLAIN shows that.
 
 from __future__ import annotations
 
-from nodes.sql.gather.reads import RowFilter, best_index
+from nodes.sql.gather.costs import best_index
+from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import EqualityFilter, GatherPlan, InsertPlan, Plan, Scan, SearchPlan
 from nodes.sql.schema import CATALOG_TABLE, TableDef

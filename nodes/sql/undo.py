@@ -13,7 +13,8 @@ import msgspec
 from nodes.sql import versions
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import ForeignKeySide
-from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
+from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import TableDef

@@ -50,7 +50,8 @@ from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import SpoolCursor
-from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
+from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
 from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef

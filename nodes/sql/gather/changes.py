@@ -20,7 +20,8 @@ from nodes.sql.binding import KeyLocator, insert_head, placeholders
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import duplicates, indexes, reads
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tuples
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
+from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable

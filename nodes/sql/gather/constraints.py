@@ -16,7 +16,8 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql.gather import duplicates, indexes, reads, rows
-from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
+from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder
 from nodes.sql.locks import LockMode

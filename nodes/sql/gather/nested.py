@@ -23,8 +23,10 @@ from msgspec.structs import replace
 
 from nodes.sql import tree
 from nodes.sql.catalog import Catalog
-from nodes.sql.gather import indexes, reads
+from nodes.sql.gather import indexes
+from nodes.sql.gather.costs import best_index
 from nodes.sql.gather.planner import GatherPlanner, rounds_of, unique_keys, without_ddl
+from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.steps import ComputeValues
@@ -332,10 +334,10 @@ class NestedPlanner(GatherPlanner):
             return
         fixed = {equal.compared for equal in scan.equal}
         # The choice of an index depends on which expressions are fixed, so None stands in for their values.
-        row_filter = reads.RowFilter(
+        row_filter = RowFilter(
             [([compared], [(None,)]) for compared in fixed], scan.conjuncts, order=top_n.order, limit=1
         )
-        index = reads.best_index(self.plan.tables[scan.table], row_filter)
+        index = best_index(self.plan.tables[scan.table], row_filter)
         # A search of an index counts its entries, so the fixed expressions must be exactly its leading keys.
         is_prefix = index is None or fixed == {key.compared for key in indexes.detail_of(index).keys[: len(fixed)]}
         are_single = all(len(equal.constants) == 1 and equal.computed is None for equal in scan.equal)

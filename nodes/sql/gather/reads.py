@@ -20,11 +20,9 @@ from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapsho
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, rows
 from nodes.sql.gather.costs import Choice
-from nodes.sql.gather.costs import best_index as best_index
 from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.ordered_ranges import Window
-from nodes.sql.gather.row_filters import RowFilter as RowFilter
-from nodes.sql.gather.row_filters import Tuples as Tuples
+from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import IndexedTable, Scan, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter

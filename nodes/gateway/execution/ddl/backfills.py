@@ -24,7 +24,8 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import DdlRequest
 from nodes.sql.gather import reads
-from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter
+from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import RereadRows
 from nodes.sql.plan import IndexedTable
