@@ -163,9 +163,8 @@ def _identifiers(sql: str) -> set[str]:
     return names | {word[1:] for word in names if word.startswith("_")}  # PostgreSQL names the array type of x `_x`
 
 
-def uses_name(sql: str, names: re.Pattern[str], followed_by: str = "") -> bool:
-    """Returns whether a statement or a definition has one of these names, before a token that begins with
-    `followed_by`.
+def uses_name(sql: str, names: re.Pattern[str]) -> bool:
+    """Returns whether a statement or a definition has one of these names.
 
     Comments do not count, and strings only within code, which may execute them.
     """
@@ -174,10 +173,7 @@ def uses_name(sql: str, names: re.Pattern[str], followed_by: str = "") -> bool:
     tokens = tokenize(sql)
     has_code = bool(tokens) and tokens[0].text in ("do", "create")
     words = _words_with_code(sql, tokens, CODE_DEPTH if has_code else 0)
-    return any(
-        names.fullmatch(word.strip('"')) and following.startswith(followed_by)
-        for word, following in pairwise([*words, ""])
-    )
+    return any(names.fullmatch(word.strip('"')) for word in words)
 
 
 def _words_with_code(sql: str, tokens: list[Token], depth: int) -> list[str]:

@@ -47,7 +47,6 @@ FILES = {
     CredentialRole.CLIENT: "cluster-secret",
     CredentialRole.OPERATOR: "operator-secret",
 }
-PEM_BEGIN = b"-----BEGIN "
 
 _KEY = re.compile(rb"-----BEGIN (?:EC |RSA )?PRIVATE KEY-----[^-]+-----END [A-Z ]+-----")
 _CERTIFICATE = re.compile(rb"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")

@@ -15,7 +15,6 @@ from txstore.protocol.json_values import time_to_json
 from txstore.protocol.lock_table import LEASE_PATTERN
 from txstore.protocol.requests import DEFAULT_DATABASE
 
-MIN_BIGINT = -(2**63)
 MAX_BIGINT = 2**63 - 1
 DEFAULT_TIMEOUT_MS = 10_000
 MAX_TIMEOUT_MS = 60_000

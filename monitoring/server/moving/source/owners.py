@@ -83,11 +83,11 @@ REFRESH MATERIALIZED VIEW CONCURRENTLY {scratch};
 DROP MATERIALIZED VIEW {scratch}"""
 
 
-def owner_sql(conn: Connection, relation: int, commands: str = "", query: str = "") -> Composed:
-    """Returns the statements that run the `commands` and then the `query` as the owner of the relation with this oid.
+def owner_sql(conn: Connection, relation: int, commands: str) -> Composed:
+    """Returns the statements that run the `commands` as the owner of the relation with this oid.
     Send them through `conn`, in one message.
     """
-    return _role_sql(conn, _owner_of(conn, relation), commands, query)
+    return _role_sql(conn, _owner_of(conn, relation), commands, query="")
 
 
 def _owner_of(conn: Connection, relation: int) -> str:
