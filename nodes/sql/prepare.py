@@ -21,7 +21,7 @@ from nodes.sql.plan import BoundStatement, GatherPlan, Plan, PlanKind, PreparedR
 from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.text import ParameterStyle, style_of
+from nodes.sql.text import MAX_LENGTH, ParameterStyle, style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol.comments import without_comments
@@ -62,7 +62,8 @@ def key_of(statement: Statement) -> PlanKey:
     in_pages = statement.in_pages or statement.page is not None
     if statement.is_restore and statement.params:  # such a text is no SQL
         return statement.sql, ParameterStyle.SAVED_ROWS, in_pages, statement.times, statement.context
-    sql = without_comments(statement.sql)
+    # Comments count towards the limit, so a text beyond it must find no plan.
+    sql = without_comments(statement.sql) if len(statement.sql) <= MAX_LENGTH else statement.sql
     # A session describes a text without values, and then runs it with them. Both use one plan.
     is_numbered = statement.as_text and isinstance(statement.params, list) and "?" not in sql
     return (
