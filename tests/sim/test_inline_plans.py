@@ -15,6 +15,8 @@ from uuid import UUID
 import pytest
 
 from nodes.core.txn.gateway.session import TxnSession
+from nodes.gateway.execution import table_statistics
+from nodes.sql.schema import EntryKind
 from tests.sim.env.runtime import SimEnvironment
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, wait_for_response
@@ -92,7 +94,14 @@ def client() -> Iterator[SqlClient]:
     with closing(simulation.cluster):
         for statements in (SCHEMA, ROWS):
             simulation.until_committed([("schema", [sql]) for sql in statements])
-        yield SqlClient(simulation)
+        # The tables are sampled now and not later, because that takes a worker in the background.
+        for driver in simulation.cluster.drivers():
+            for entry in driver.gateway.catalog.objects:
+                if entry.kind == EntryKind.TABLE:
+                    driver.gateway.table_statistics.of(entry)
+        simulation.cluster.run(2 * SECOND)
+        with patch.object(table_statistics, "MAX_QUEUED", 0):
+            yield SqlClient(simulation)
 
 
 def statement(sql: str, params: list[Any]) -> Statement:

@@ -88,8 +88,11 @@ class SnapshotChecker:
         ) -> None:
             def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
                 # A refresh reads no rows. It asks whether ranges are still unchanged, which any later commit may end.
-                is_refresh = any(fragment.unchanged_since for part in parts.values() for fragment in part)
-                if error is None and stale < 0 and not is_refresh:
+                fragments = [fragment for part in parts.values() for fragment in part]
+                is_refresh = any(fragment.unchanged_since for fragment in fragments)
+                # The reads for statistics look only at current versions (nodes/sql/sampling.py), and change no answer.
+                is_estimate = any(fragment.snapshot_sql and not fragment.sql for fragment in fragments)
+                if error is None and stale < 0 and not is_refresh and not is_estimate:
                     self._record(ts, parts, rows)
                 callback(ts, rows, error, stale)
 
