@@ -50,6 +50,7 @@ from nodes.sql.values import types
 
 # These bound the size of a plan, and the time for the estimates in each run.
 MAX_UNIONS = 4
+MAX_CONDITIONS = 50  # of one node, because each branch of a condition repeats all the others
 MAX_BRANCHES = 40
 MAX_SEARCHES = 4  # for one branch
 MAX_STEPS = 4  # of one search
@@ -100,6 +101,8 @@ class _NodeUnions:
             # A pair of rows that fails a join's own condition is discarded, but the row of an outer side stays.
             sides = [node[SIDES[side]] for side in DISCARDED[node["jointype"]]]
             conditions += [(part, sides) for part in join_conditions(node)]
+        if len(conditions) > MAX_CONDITIONS:
+            return []
         conditions = [(part, tops) for part, tops in conditions if self._needs_union(part)]
         if node[""] == "SEQSCAN" and id(node) in self._lineage.positions:
             number = self._lineage.positions[id(node)]
