@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -13,12 +12,35 @@ from tests.nodes.sql.differential import PATHS, DatabasePair, StoreClient, datab
 from tests.support.samples import ACCOUNTS
 from tests.support.tiers import long
 
+RunningNodes = dict[str, tuple[contextlib.ExitStack, DatabasePair]]  # by their keys in PATHS
+
 
 @pytest.fixture(scope="package")
-def nodes() -> Iterator[Callable[[str], DatabasePair]]:
-    """Yields a function that returns the node for one of PATHS, and starts it at the first call."""
-    with contextlib.ExitStack() as stack:
-        yield functools.cache(lambda path: stack.enter_context(database_pair(PATHS[path])))
+def running_nodes() -> Iterator[RunningNodes]:
+    running: RunningNodes = {}
+    yield running
+    for stack, _ in running.values():
+        stack.close()
+
+
+@pytest.fixture(scope="module")
+def nodes(running_nodes: RunningNodes) -> Iterator[Callable[[str], DatabasePair]]:
+    """Yields a function that returns the node for one of PATHS, and starts it if it is not running.
+
+    The next file gets the same node, unless an SQL server has left its tables and roles there.
+    """
+
+    def node(path: str) -> DatabasePair:
+        if path not in running_nodes:
+            stack = contextlib.ExitStack()
+            running_nodes[path] = (stack, stack.enter_context(database_pair(PATHS[path])))
+        return running_nodes[path][1]
+
+    yield node
+    for path, (stack, pair) in list(running_nodes.items()):
+        if pair.ours.sql_server.cache_info().currsize:
+            del running_nodes[path]
+            stack.close()
 
 
 @pytest.fixture(params=["event loop", long("workers")])
