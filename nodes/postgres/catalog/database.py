@@ -195,12 +195,10 @@ class EmbeddedDatabase:
         stale = self._stale_names(changed)
         altered = self._alter(stale)
         stale -= altered.keys()
-        # Sequences are dropped last. Indexes, foreign keys and triggers go with their tables.
-        names = (
-            sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == EntryKind.SEQUENCE)
-            if stale
-            else []
-        )
+        # Indexes, foreign keys and triggers go with their tables. Sequences are dropped last, and so are extensions,
+        # whose CASCADE may remove a support function before the index that needs it to be opened.
+        last = (EntryKind.SEQUENCE, EntryKind.EXTENSION)
+        names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind in last) if stale else []
         drops = [
             self._loaded[name]
             for name in names
