@@ -136,6 +136,7 @@ def test_the_trace_of_a_deadlock_shows_no_member_of_a_closed_database(server, co
         server.connect(dbname="safe") as row_waiter,
         server.cluster.client() as cluster,
     ):
+        earlier = {txn.id for txn in cluster.transactions().transactions}  # other files have deadlocks too
         victim.execute("CREATE TABLE keys (id text PRIMARY KEY, secret_column text)")
         victim.execute("INSERT INTO keys VALUES ('secret_key')")
         update = "UPDATE keys SET secret_column = '' WHERE id = 'secret_key'"
@@ -150,7 +151,7 @@ def test_the_trace_of_a_deadlock_shows_no_member_of_a_closed_database(server, co
             victim.execute("SELECT pg_advisory_lock(2)")
         victim.close()
         assert all(wait.result() for wait in waits)
-        (id,) = [txn.id for txn in cluster.transactions().transactions if "deadlock" in txn.cause]
+        (id,) = {txn.id for txn in cluster.transactions().transactions if "deadlock" in txn.cause} - earlier
         eventually(lambda: secrets_in(cluster.trace(id)) == {"secret_key", "secret_column"})
         assert not secrets_in(cluster.on_behalf_of(user).trace(id))
         connection.execute("GRANT CONNECT ON DATABASE safe TO dora")

@@ -54,7 +54,7 @@ def is_running(server: SqlServer, fragment: str) -> Callable[[], bool]:
 def test_a_parameter_of_a_declared_type_still_finds_its_row_by_key(connection: Connection, table: str) -> None:
     plan = connection.execute(f"EXPLAIN SELECT balance FROM {table} WHERE id = %s", [3]).fetchall()
     assert plan[0][0].startswith("The shards run the SELECT")
-    assert len(plan) == 2, "only one shard is asked"
+    assert sum(line.startswith("  s") for (line,) in plan) == 1, "only one shard is asked"
 
 
 def test_a_read_only_transaction_reads_one_snapshot_without_locks(server: SqlServer, connection, table: str) -> None:

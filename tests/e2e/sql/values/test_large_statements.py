@@ -227,22 +227,22 @@ def test_a_large_locking_cursor_notices_a_change_of_its_last_row(both):
 
 
 @pytest.mark.parametrize(
-    "sql",
+    ("sql", "rows"),
     [
-        "SELECT min(id), max(id) FROM purchase",
-        "SELECT EXISTS (SELECT FROM purchase)",
-        "SELECT note FROM purchase WHERE id = (SELECT max(id) FROM purchase HAVING min(customer) = 0)",
-        "SELECT count(DISTINCT k), (SELECT max(id) FROM purchase) FROM keyless AS k",
+        ("SELECT min(id), max(id) FROM purchase", 4),  # an inline plan shows both ends as one read
+        ("SELECT EXISTS (SELECT FROM purchase)", 2),
+        ("SELECT note FROM purchase WHERE id = (SELECT max(id) FROM purchase HAVING min(customer) = 0)", 2),
+        ("SELECT count(DISTINCT k), (SELECT max(id) FROM purchase) FROM keyless AS k", 2),
     ],
     ids=["min and max", "exists", "subquery", "spilled"],
 )
-def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql):
+def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql, rows):
     ours, theirs = both
     assert answer(ours, sql) == answer(theirs, sql)
     with ours.transaction():
         ours.execute(UNDER_LOCKS)
         counts = re.findall(r"Read purchase.*?rows=(\d+)", str(answer(ours, f"EXPLAIN {sql}")))
-    assert max(map(int, counts)) == 2
+    assert max(map(int, counts)) == rows
 
 
 def test_only_a_timeout_that_the_client_has_set_limits_a_schema_change():
