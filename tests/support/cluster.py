@@ -40,7 +40,7 @@ from txstore.protocol import ids
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.namespaces import BUILT_IN
 from txstore.protocol.requests import DEFAULT_DATABASE, Request
-from txstore.protocol.roles import SET_ROLES, system_statement
+from txstore.protocol.roles import FIRST_USER, SET_ROLES, system_statement
 
 ROOT = Path(__file__).resolve().parents[2]
 HOST = "127.0.0.1"
@@ -61,6 +61,7 @@ _DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', keyword, str
     FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key', 'trigger')
     AND word !~ '^txstore_(tables|system_state)$' AND schema !~ '^pg_temp') AS objects
     GROUP BY keyword ORDER BY keyword NOT IN ('table', 'materialized view'), keyword = 'sequence', keyword"""
+_ROLE_NAMES = f"SELECT string_agg(quote_ident(rolname), ', ') FROM pg_roles WHERE oid >= {FIRST_USER}"
 
 
 class NotReady(AssertionError):
@@ -390,11 +391,14 @@ class LocalCluster:
             assert self.complete_status()["aborts"].get(GatewayCause.IDLE, 0) == expired, "a transaction was left open"
 
     def clear(self) -> None:
-        """Deletes what tests have left: open transactions, tables, Django's database, its logs and Celery's tasks."""
+        """Deletes what tests have left: transactions, tables, roles, Django's database, its logs and Celery's tasks."""
         with self.operator() as operator:
             for each in from_all_nodes(operator.running).running:
                 operator.cancel(each.id)
             drop_everything(operator)
+            # The next file's roles get the same ids, and would inherit the grants on the schema public.
+            if roles := operator.execute(_ROLE_NAMES).rows[0][0]:
+                operator.execute(f"DROP OWNED BY {roles}")
             operator.execute("DROP TABLE IF EXISTS txstore_system_state")
             operator.execute("DROP TABLE IF EXISTS txstore_system_log")
             operator.execute(system_statement(SET_ROLES, (operator.roles_version().version, [])))
