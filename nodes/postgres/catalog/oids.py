@@ -23,3 +23,8 @@ def table_oid(entry: TableDef) -> int:
     in each embedded database.
     """
     return FIRST_TABLE_ID + (entry.first_id or entry.id)
+
+
+def id_array(ids: list[str]) -> str:
+    """Returns the SQL literal for an array of these object ids."""
+    return f"'{{{','.join(ids)}}}'"

@@ -37,7 +37,7 @@ _TIMEOUT_CLAUSE = re.compile(r"^ SET lock_timeout TO '(.*)'$", re.M)
 class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
     """A LOCK TABLE at which a run has stopped.
 
-    `oid` is the embedded PostgreSQL's id of the table, and `mode` is one of PostgreSQL's, in lower case. code.py fills
+    `oid` is the embedded PostgreSQL's id of the table, and `mode` is one of PostgreSQL's, in lower case. The run fills
     in the `table`.
     """
 

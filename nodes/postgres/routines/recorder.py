@@ -1,8 +1,8 @@
 """Records what PostgreSQL reports while a statement runs the code of users.
 
 The reports are notices (client/sandbox.py): the plan of each nested statement, and messages from our functions in
-setup/. code.py turns them into scans. A plan's *shape* is its tree without constants and estimates, so a statement in a
-loop has one shape and many *executions*. A *version* is a row that the statement has tried to write.
+setup/. dependencies.py turns them into scans. A plan's *shape* is its tree without constants and estimates, so a
+statement in a loop has one shape and many *executions*. A *version* is a row that the statement has tried to write.
 
 *Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
 anew for their values, or else holds for all values. No cached plan outlives the statement.

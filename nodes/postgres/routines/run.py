@@ -1,0 +1,407 @@
+"""Makes one run of a statement with code: an evaluation during which PostgreSQL reports all that the code does."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+
+import msgspec
+
+from nodes.postgres import loader
+from nodes.postgres.catalog.bodies import is_recorded
+from nodes.postgres.catalog.oids import id_array
+from nodes.postgres.catalog.privileges import as_json
+from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
+from nodes.postgres.client.connection import Result, missing_function
+from nodes.postgres.client.sandbox import Sandbox, relations_in
+from nodes.postgres.execution.evaluation import Evaluation, GatherResult, read_sequences
+from nodes.postgres.execution.external import ExternalEvaluation
+from nodes.postgres.planning.permission_checks import acting_roles
+from nodes.postgres.routines import withholding
+from nodes.postgres.routines.dependencies import Dependencies
+from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
+from nodes.postgres.routines.recorder import EventRecorder, Recorder
+from nodes.postgres.routines.replay import Replayed, ReplayRecorder
+from nodes.postgres.routines.versions import check_sql
+from nodes.postgres.session.context import enter_sql, leave_sql
+from nodes.sql import routines, sequences
+from nodes.sql.gather import rows
+from nodes.sql.gather.constraints import is_deferred
+from nodes.sql.gather.indexes import detail_of
+from nodes.sql.plan import TriggerEvent
+from nodes.sql.schema import ROUTINES, ConstraintTiming, EntryKind, TableDef
+from txstore.errors import NotSupported, StoreError, TooLarge
+from txstore.protocol.effects import EffectKind
+from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.quoting import quote_literal
+
+MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
+# These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
+_SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
+# This finds a call whose sequence or setting is not a plain constant, or that changes the search path.
+_COMPUTES_NAME = re.compile(
+    r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
+)
+_REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
+
+
+class CodeRun(Evaluation):
+    """An evaluation that lets code use tables, and records what it does."""
+
+    _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
+
+    def discover(self, discovery: Discovery, is_external: bool, whole: set[int]) -> CodeResult:
+        """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
+        the tables at the positions `whole`.
+        """
+        database = self._database
+        plan = self._plan
+        self._discovery = discovery
+        self._replaces_time_input = True
+        self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
+        self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
+        self._before: list[Result] = []
+        self._with_rows = [stored.table for at, stored in enumerate(plan.tables) if at in whole or self._work.rows[at]]
+        self._written = [] if discovery.is_replayed else self._written
+        if not all(database.entries.table(event.trigger) for event in discovery.events):
+            return outcome
+        database.connection.watch()
+        database.recompile()
+        self._recorder = Recorder(database.connection.clock_readings)
+        self._missing_functions = database.names.missing_functions  # its query must not get the client's search path
+        outcome.result = self.run()
+        outcome.notices = self._recorder.notices
+        outcome.seq_starts = self._work.seq_states
+        if self._locked_ids is not None and database.connection.is_open:
+            dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
+            dependencies.add(self._locked_ids, self._before, whole)
+            if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
+                written = [plan.tables[at].table.name for at in plan.written]
+                drawn = [sequence.name for sequence, count in plan.sequences if count]
+                outcome.profile = ExecutionProfile(written, drawn, discovery.exact_keys)
+        elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
+            with database.connection.reopened():
+                dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
+                dependencies.add([], self._before, whole)
+        return outcome
+
+    # -- before the statement
+
+    def _load(self, entries: list[TableDef]) -> None:
+        """Loads all entries that the code may use, and chooses the recorder.
+
+        It follows the names in the bodies of routines until it finds no more, because one routine's search path also
+        holds for those that it calls. Computed names and queries of the catalogs may need any entry.
+        """
+        database = self._database
+        catalog = self._database.entries
+        names = {*self._discovery.exact_keys, *[event.trigger for event in self._discovery.events]}
+        own = [catalog.by_name[name] for name in {*names, *[planned for planned, _, _ in self._work.gathered.entries]}]
+        in_text = self._identifiers
+        words: set[str] = set()
+        while True:
+            reached = database.with_named([*own, *catalog.mentioned(in_text | words)])
+            self._code = [entry for entry in reached if entry.kind in ROUTINES]
+            earlier_words = words
+            words = set[str]().union(*[routines.names_in(routine.script) for routine in self._code])
+            if words == earlier_words:
+                break
+        may_run_ddl = (
+            self._discovery.is_block or "execute" in words or any(is_recorded(routine.script) for routine in self._code)
+        )
+        if may_run_ddl and not self._discovery.events and not self._work.is_dry_run:
+            database.is_changing = True
+            self._recorder = ReplayRecorder(database, self._discovery.is_replayed, self._is_large or any(self._rows))
+        # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
+        # for queries of information_schema, which can then take seconds.
+        self._uses_indexes = self._is_large or (may_run_ddl and database.reads_catalogs(words | in_text, []))
+        self._uses_indexes |= self._discovery.is_bulk and self._discovery.needs_details
+        may_use_any = may_run_ddl or database.reads_catalogs(words, reached)
+        may_use_any = may_use_any or any(
+            map(_COMPUTES_NAME.search, [self._plan.sql, *[routine.script for routine in self._code]])
+        )
+        self._may_use_any_entry = may_use_any
+        # For a statement that names pg_catalog, `referenced` returns all entries.
+        usable = [*reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())]
+        database.load([*entries, *usable])
+        written = {self._plan.tables[at].table.name for at in self._plan.written}
+        has_own_code = not database.is_admin and (
+            self._discovery.is_block or withholding.has_own_code(database, reached, written)
+        )
+        self._discovery.is_guarded |= has_own_code
+        usable = usable if "execute" in words | in_text else reached
+        self._guard = withholding.Guard(database, usable, self._with_rows, has_own_code, bool(written))
+        database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
+        self._refuse_broken_parts()
+        self._ids = {obj.name: id for id, obj in database.objects.by_id().items()}
+        self._deferred, self._immediate = self._constraint_triggers()
+        indexes = [index for at in self._plan.written for index in self._plan.tables[at].indexes if not index.job_id]
+        for index in indexes:
+            timing = detail_of(index).timing
+            if timing != ConstraintTiming.IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
+                self._immediate.append(self._ids[index.name])
+
+    def _constraint_triggers(self) -> tuple[list[str], list[str]]:
+        """Returns the ids of the deferrable triggers that are deferred now, and those of the others."""
+        database = self._database
+        discovery = self._discovery
+        parts = [part for at in self._plan.written for part in database.entries.parts(self._plan.tables[at].table)]
+        names = {self._ids[part.name]: part.name for part in parts if part.script.startswith("CREATE CONSTRAINT")}
+        query = f"SELECT oid, tginitdeferred FROM pg_trigger WHERE tgdeferrable AND oid = ANY({id_array(list(names))})"
+        fired = {event.trigger for event in discovery.events}
+        deferred = list[str]()
+        immediate = list[str]()
+        for id, initially in database.connection.rows(query) if names else ():
+            waits = is_deferred(
+                discovery.modes,
+                names[id],
+                ConstraintTiming.DEFERRED if initially == "t" else ConstraintTiming.DEFERRABLE,
+            )
+            (deferred if waits or names[id] in fired else immediate).append(id)
+        return deferred, immediate
+
+    def _begin_sql(self) -> str:
+        """Also adds the CHECKs that report the written rows."""
+        reported = () if self._discovery.has_run_ddl or self._discovery.omits_details else self._plan.written
+        return "; ".join([super()._begin_sql(), *[check_sql(self._plan, at) for at in reported]])
+
+    def _session_sql(self) -> str:
+        """Also queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
+        discovery = self._discovery
+        script = []
+        if events := [(self._ids[event.trigger], event.role, event.old, event.new) for event in discovery.events]:
+            encoded = quote_literal(msgspec.json.encode(events).decode())
+            script.append(f"CALL txstore_queue_events({id_array(list({id for id, _, _, _ in events}))}, {encoded})")
+        if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
+            script.append(f"CALL txstore_make_immediate({id_array(immediate)})")
+        if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
+            script.append(f"CALL txstore_probe({id_array(probed)}, {discovery.lock_errors is not None})")
+            self._database.vacuum.count_dead_entries(len(probed))
+        script.append("DISCARD PLANS")  # code that has run while the rows were loaded must pass its checks again
+        return "; ".join([*script, super()._session_sql()])
+
+    def _may_read_catalogs(self) -> bool:
+        return self._may_use_any_entry or super()._may_read_catalogs()
+
+    def _texts(self) -> list[str]:
+        return [*super()._texts(), *[routine.script for routine in self._code]]
+
+    def _firing_sql(self) -> str:
+        """Returns the statement that fires the queued events, in place of a client's text."""
+        names = {f"txstore_{self._ids[event.trigger]}" for event in self._discovery.events}
+        query = f"SELECT connamespace::regnamespace, conname FROM pg_constraint WHERE conname = ANY({id_array(list(names))})"
+        qualified = self._aside(query)
+        return f"SET CONSTRAINTS {', '.join(map('.'.join, qualified))} IMMEDIATE"
+
+    # -- the statement
+
+    def _execute(self, before: list[Result]) -> GatherResult:
+        self._before = before
+        result = super()._execute(before)
+        for name in [effect.name for effect in result.effects if effect.kind == EffectKind.SET_LOCAL]:
+            if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
+                raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
+        for effect in result.effects if self._outcome.replay else ():  # the replay has only one value of each setting
+            if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(effect.name):
+                raise NotSupported(f"set_config of {effect.name} in code that changes the schema: use SET before it")
+        return result
+
+    def _result(self, sql: str) -> GatherResult:
+        """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
+        connection = self._database.connection
+        discovery = self._discovery
+        sql = self._firing_sql() if discovery.events else sql
+        free = self._select_all(list(discovery.unlocked), "")
+        settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
+        reuses_plans = discovery.omits_details and not isinstance(self._recorder, ReplayRecorder)
+        settings |= {"debug_print_plan": "on", "plan_cache_mode": "auto" if reuses_plans else "force_custom_plan"}
+        if reuses_plans and self._uses_indexes:  # a table may grow long after its plan was made
+            settings["enable_seqscan"] = "off"
+        settings |= {
+            "statement_timeout": str(discovery.timeout_ms),
+            "txstore.table_locks": as_json(discovery.table_locks),
+        }
+        if discovery.lock_errors is not None:
+            settings["txstore.lock_errors"] = as_json(discovery.lock_errors)
+        if discovery.is_guarded:
+            settings["txstore.salt"] = quote_literal(secrets.token_hex())
+        script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
+        self._close_tables()
+        if isinstance(self._recorder, ReplayRecorder):
+            self._recorder.begin(discovery.may_write)
+        connection.run("; ".join(["SAVEPOINT code", *script]))
+        connection.sandbox = self._recorder
+        started_at = time.monotonic()
+        ending = "ROLLBACK TO code"  # this undoes the settings after an error
+        try:
+            result = super()._result(sql)
+            ending = "; ".join([f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)])
+        finally:
+            connection.sandbox = Sandbox()
+            self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
+            if connection.is_open:
+                self._end_code(ending, free)
+        self._raise_caught_refusal()
+        if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
+            self._written = []
+            self._outcome.replay = self._replay(self._recorder) if discovery.is_replayed else []
+        elif self._deferred and self._written:
+            self._capture_events()
+        return result
+
+    def _close_tables(self) -> None:
+        """Closes the tables that a guarded run must not scan yet, or gives them sentinels.
+
+        That is needless while the run has no row that is withheld from its caller.
+        """
+        database = self._database
+        discovery = self._discovery
+        guard = self._guard
+        if not discovery.is_guarded or not guard.has_withheld_rows:
+            return
+        self._recorder.keeps_inserts = True
+        plan = self._plan
+        loaded = list(filter(None, map(database.entries.table, self._ids)))
+        # DDL would see the sentinels.
+        sentinels = {} if discovery.has_run_ddl else withholding.sentinels(discovery.read_lookups(), loaded)
+        # PostgreSQL checks a foreign key with ONLY, which passes any sentinel. It may then miss a child. If it misses a
+        # parent, its error ends the run, unless a handler catches that.
+        catches = any(routines.may_catch_violations(database.entries, script) for script in self._texts())
+        exact_keys = discovery.exact_references(plan)
+        for reference in exact_keys:
+            if reference.parent in plan.written:
+                sentinels.pop(plan.tables[reference.child].table.name, None)
+            if catches:
+                sentinels.pop(plan.tables[reference.parent].table.name, None)
+        names = guard.with_related(exact_keys) & self._ids.keys()
+        closing = {self._ids[name]: sentinels.get(name) for name in names - discovery.open_tables(plan)}
+        writes = {
+            self._ids[name]: discovery.passed_writes.get(name, [])
+            for name in names
+            if not discovery.passes_all_writes(name)
+        }
+        if names:
+            database.vacuum.count_dead_entries(len(closing) + 2 * len(writes) + 10 * len(sentinels))
+            ((ids,),) = self._aside(f"CALL txstore_close_tables({as_json(closing)}, {as_json(writes)}, NULL)")
+            guard.closed_ids = ids.split()
+
+    # -- after the statement
+
+    def _raise_caught_refusal(self) -> None:
+        """Raises the error for a feature that we have refused, even if the code has caught it. A real PostgreSQL would
+        have raised no error, so a handler that has caught ours has led the code astray.
+        """
+        if self._recorder.refusal:
+            raise NotSupported(self._recorder.refusal)
+        if called := self._recorder.functions & self._missing_functions.keys():
+            raise missing_function(self._missing_functions[min(called)])
+
+    def _replay(self, recorder: ReplayRecorder) -> list[Replayed]:
+        """Returns the statements that the gateway must replay for code that has changed the schema."""
+        called = [*self._code, *filter(None, map(self._database.entry_of, recorder.functions))]
+        scripts = [self._plan.sql, *[routine.script for routine in called]]
+        self._database.connection.run("SET LOCAL search_path = pg_catalog")
+        return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
+
+    def _end_code(self, ending: str, free: list[Result]) -> None:
+        """Runs `ending`, which switches the reports off, and opens the closed tables. Then it notes the sequences
+        that the code has used, and moves the rows that SKIP LOCKED has chosen from `unlocked` to the outcome. `free`
+        has the rows of these tables from before the run.
+        """
+        connection = self._database.connection
+        try:
+            connection.run(f"{ending}; DISCARD PLANS")
+        except StoreError:  # a plan that stays cached could later run without being reported
+            connection.close()
+            raise
+        if self._guard.closed_ids:
+            self._aside(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)}); SELECT")
+        self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
+        unlocked = self._discovery.unlocked
+        self._discovery.unlocked = {}
+        touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
+        for at, (scan, packed) in unlocked.items():
+            table = self._plan.tables[at].table
+            candidates = {rows.key_of(table, row): row for row in rows.unpack(table, packed)}
+            keys = [rows.key_of(table, row) for row in rows.unpack(table, [touched[at]] if at in touched else packed)]
+            if chosen := [key for key in keys if candidates.pop(key, None) is not None]:
+                self._outcome.chosen.append(self._locking_read(scan, chosen))
+            if candidates:
+                self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
+
+    def _cannot_count(self) -> bool:
+        """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if
+        this run has used a sequence that its plan lacks. It is also so if a large run has drawn arbitrary values.
+        """
+        plan = self._plan
+        drawn = self._discovery.drawn
+        used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
+        if {entry.id for entry in used if entry.kind == EntryKind.SEQUENCE} - {entry.id for entry, _ in plan.sequences}:
+            return True
+        is_large = self._is_large or self._discovery.is_bulk or self._recorder.is_bulk
+        if not plan.sequences or plan.sets_sequences or not is_large:
+            return False
+        ends = read_sequences(self._database, [sequence for sequence, _ in plan.sequences])
+        return any(
+            count and sequence.id not in drawn and end and sequences.distance(sequence, start, end) > 0
+            for (sequence, count), start, end in zip(plan.sequences, self._work.seq_states, ends, strict=True)
+        )
+
+    def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
+        if self._cannot_count():
+            self._outcome.lacks_changes = True
+            return
+        for stored in self._written:
+            loader.refuse_unstable(self._database, stored.table)
+        loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
+        super()._add_changes(outcome, before)
+
+    def _acting_roles(self) -> set[int]:
+        database = self._database
+        ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
+        used = database.with_named([*self._code, *filter(None, map(database.entry_of, ids))])
+        deferring = [database.roles.by_name.get(event.role) for event in self._discovery.events]
+        return acting_roles(database, self._plan, used, [role.id for role in deferring if role])
+
+    def _aside(self, script: str) -> list[list[str]]:
+        """Runs our own query under the server's settings while the client's are in force, and returns its rows."""
+        database = self._database
+        times = self._plan.times
+        return database.connection.rows(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
+
+    def _capture_events(self) -> None:
+        """Adds the pending events of the deferred triggers to the outcome, so that a later task can fire them."""
+        database = self._database
+        recorder = EventRecorder()
+        database.connection.sandbox = recorder
+        try:
+            self._aside(f"CALL txstore_capture_events({id_array(self._deferred)}); SELECT")
+        finally:
+            database.connection.sandbox = Sandbox()
+        if sum(map(len, recorder.events)) > MAX_EVENT_BYTES:
+            raise TooLarge(f"a statement defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows: split it")
+        for id, role, old, new in map(msgspec.json.decode, recorder.events):
+            trigger = database.objects.by_id()[id]
+            self._outcome.events.append(TriggerEvent(trigger.name, trigger.table, role, old, new))
+
+    def _roll_back(self, filled: dict[str, int]) -> None:
+        # Queueing an event inserts, updates and deletes a row, which leaves two dead versions.
+        for event in self._discovery.events:
+            name = self._database.entries.by_name[event.table].sql_name
+            filled[name] = filled.get(name, 0) + 2
+        # The reports tell the number of new rows even if the run has failed, which spares it a VACUUM.
+        versions = self._recorder.versions
+        discovery = self._discovery
+        is_counted = versions is not None and not discovery.omits_details and not discovery.has_run_ddl
+        for at in self._plan.written:
+            count = [table for table, _ in versions or ()].count(str(at))
+            filled[self._plan.tables[at].table.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
+        self._database.vacuum.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
+        if self._recorder.changes_schema:
+            self._database.forget_types()
+        super()._roll_back(filled)
+
+
+class ExternalCodeRun(CodeRun, ExternalEvaluation):
+    """A run whose rows and changes are in temporary files."""
