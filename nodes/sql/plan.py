@@ -165,6 +165,17 @@ class RangeFilter(msgspec.Struct, array_like=True):
     computed: ShardSql
 
 
+class JoinedRange(msgspec.Struct, array_like=True):
+    """Says that a scan only needs rows in which `compared` `operator` holds for some value of another scan.
+
+    `source` is as in `EqualityFilter`. See gather/joined_ranges.py.
+    """
+
+    compared: str
+    operator: str
+    source: tuple[int, int]
+
+
 class SortKey(msgspec.Struct, array_like=True):
     """Describes one key of an ORDER BY. `column` is a position in the table."""
 
@@ -255,6 +266,13 @@ class Scan(msgspec.Struct, array_like=True):
     is_complete: bool = False  # the `conjuncts` are PostgreSQL's whole filter
     tokens: TokenSearch | None = None  # inverted indexes may narrow it
     first_matches: FirstMatches | None = None
+    joined_ranges: list[JoinedRange] = []
+
+    @property
+    def sources(self) -> list[tuple[int, int]]:
+        """Returns the columns whose values may restrict it, each with the number of its scan in front."""
+        joined = [equal.source for equal in self.equal if equal.source is not None]
+        return joined + [bound.source for bound in self.joined_ranges]
 
 
 class KeySearch(msgspec.Struct, array_like=True):
@@ -286,6 +304,9 @@ class TopN(msgspec.Struct, array_like=True):
     `order`. If each row that passes the scan's filter gives one result, the gateway can skip rows and lower the OFFSET.
     Then `offset_parameter` is the position of the parameter that is the OFFSET and nothing else, or the OFFSET is the
     number with which the statement's text ends, from the position `offset_start` on.
+
+    It `is_shared` if other scans read the same table. The scan then sees their rows too, whose results must not count
+    (`count_own_results`). `shown_key` has the positions of its primary key in the result, or is [].
     """
 
     scan: int
@@ -294,6 +315,8 @@ class TopN(msgspec.Struct, array_like=True):
     limit: ShardSql
     offset_parameter: int = -1
     offset_start: int = -1
+    is_shared: bool = False
+    shown_key: list[int] = []
 
     @property
     def may_skip(self) -> bool:
