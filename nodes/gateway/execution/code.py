@@ -35,11 +35,15 @@ from msgspec.structs import replace
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import extended
-from nodes.gateway.execution.gathering import MAX_IN_MEMORY_BYTES, ExternalExecutor, GatherExecutor
+from nodes.gateway.execution.postgres_runs import PostgresRuns
+from nodes.gateway.execution.row_marks import lock_chosen
+from nodes.gateway.execution.row_set import MAX_IN_MEMORY_BYTES, GatheredRows
+from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
-from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.execution.state import Execution
+from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.restarts import Reason, Restart
-from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, ExecutionProfile
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
@@ -51,7 +55,7 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.locks import RowLocks, WaitPolicy
-from nodes.sql.plan import PlanKind, Scan, TriggerEvent
+from nodes.sql.plan import GatherPlan, PlanKind, Scan, TriggerEvent
 from txstore.errors import ConstraintViolation, LockNotAvailable, TooLarge
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
@@ -77,25 +81,31 @@ class _Preview(NamedTuple):
     narrow_runs: int
 
 
-class CodeExecutor(ExternalExecutor):
-    """Runs the statement of `parent` until it has all its rows, or fires the `events` of deferred triggers in its
-    place.
+class CodeRunner:
+    """Runs a statement until it has all its rows, or fires the `events` of deferred triggers in its place.
 
     Each run extends the plan by the tables and scans that it has met. A table is identified by its position in that
     plan. Afterwards, `replay` has the statements that the transaction must repeat if the code has changed the schema
     (replay.py).
     """
 
-    def __init__(self, parent: GatherExecutor, events: list[TriggerEvent]) -> None:
-        super().__init__(parent)
+    def __init__(self, execution: Execution, events: list[TriggerEvent]) -> None:
+        execution.allow_files()
+        self._execution = execution
+        self._gateway = execution.gateway
+        self._reads = execution.reads
+        self._bound = execution.bound
+        self._gathered = execution.gathered
+        self._marks = execution.marks
+        self._rows = GatheredRows(execution, may_use_files=True)
+        self._reader = ScanReader(execution)
+        self._runs = PostgresRuns(execution, self._rows, self._bound.is_explained)
         self._bound.discovered = self._gathered
         access = self._reads.access
         modes = access.modes if isinstance(access, LockingAccess) else {}
         self._discovery = Discovery(
             self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
         )
-        # Each table has an ordered set of packed rows.
-        self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
         self._is_external = False  # the runs use temporary files
         self._has_new_rows = False  # the reads after the last run have found some
         self._narrow_runs = 0  # the number of runs after which that was so
@@ -107,7 +117,6 @@ class CodeExecutor(ExternalExecutor):
         # This has the rows that SKIP LOCKED could choose in the last run.
         self._unlocked: dict[int, tuple[Scan, list[bytes]]] = {}
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
-        self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs
         self._clock_readings = list(self._gathered.random_seed.clock_readings)  # the next run gets these times again
@@ -115,34 +124,32 @@ class CodeExecutor(ExternalExecutor):
         self._unlocked_reads: ShardReads | None = None  # serves the reads while they are previewed
         self._has_guessed = False  # it has taken values of sequences before its first run
 
-    async def _run_and_check(self) -> GatherResult:
+    @property
+    def _plan(self) -> GatherPlan:
+        return self._execution.plan
+
+    async def run(self) -> msgspec.Raw:
+        """Works like `Execution.complete`. The checks of constraints still have the lock timeout that code has set."""
         try:
-            return await super()._run_and_check()
+            return await self._execution.complete(self._evaluate)
         finally:
             self._limit_lock_waits(0)
 
-    async def _run_at_any_size(self) -> GatherResult:
+    async def _evaluate(self, execution: Execution) -> GatherResult:
         """Repeats the run until one counts, writes its changes, and remembers the statement's profile."""
         try:
-            work = self._work(True, self._bound.is_explained, b"")
-            has_files = False
             key = self._profile_key()
             profiles = self._gateway.execution_profiles
             self._discovery.profile = profile = profiles.get(key)
             if profile is not None:
                 await self._anticipate(profile)
-            while True:
-                run = await self._run_once(work)
-                has_files = has_files or run.result.spooled_pages > 0
-                if not await self._needs_another(run):
-                    if work.spool is not None and not has_files:
-                        self._spools.pop()  # no run has made the directory, so there is nothing to delete
-                    outcome = await self._finish(run)
-                    if key and run.profile is not None:
-                        profiles[key] = self._with_draws(run.profile, profile, outcome)
-                        if len(profiles) > MAX_PROFILES:
-                            del profiles[next(iter(profiles))]
-                    return outcome
+            run: CodeResult = await evaluate(execution.reads, await self._task(), self._supply)
+            outcome = await self._finish(run)
+            if key and run.profile is not None:
+                profiles[key] = self._with_draws(run.profile, profile, outcome)
+                if len(profiles) > MAX_PROFILES:
+                    del profiles[next(iter(profiles))]
+            return outcome
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
                 # Only a scan that locks can pass the error to its own statement.
@@ -150,7 +157,7 @@ class CodeExecutor(ExternalExecutor):
             raise
         finally:
             if self._is_external:
-                self._gateway.spool.delete(self._directory)
+                self._rows.delete_files()
 
     async def _anticipate(self, profile: ExecutionProfile) -> None:
         """Reads the statement's own rows, and takes the values that the profile predicts, before the first run.
@@ -161,27 +168,27 @@ class CodeExecutor(ExternalExecutor):
         """
         row_count = 1
         if (scan := self._plan.own_scan) is not None:
-            self._plan = replace(self._plan, scans=[scan])
-            self._note_row_marks()
+            self._execution.plan = replace(self._plan, scans=[scan])
+            self._marks.note(self._plan)
             fetched = await self._try_fetch([await self._read_plan(0, {})])
             if fetched is None or fetched[0].size > MAX_ANTICIPATED_BYTES:
                 return
-            self._rows[scan.table].update(dict.fromkeys(fetched[0].packed))
+            self._rows.add(scan.table, fetched[0].packed)
             row_count = sum([batch.row_count for batch in fetched[0].batches])
         if not profile.is_steady or not profile.draws or not row_count:
             return
         # The rows are locked first, so that statements on the same row get their values in the order in which they run.
-        await self._lock_marked(GatherResult(), self._rows)
+        await self._runs.lock_marked(GatherResult())
         planned = [sequence.id for sequence, _ in self._plan.sequences]
         entries = [self._gateway.catalog.table_of(id) for id in profile.draws if id not in planned]
         expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]  # -1: the count is unknown
-        self._plan = self._gathered.plan = replace(self._plan, sequences=self._plan.sequences + expected)
+        self._adopt(replace(self._plan, sequences=self._plan.sequences + expected))
         self._gathered.entries = self._gathered.entries + [
             (added.name, added.id, added.version) for added, _ in expected
         ]
         self._has_guessed = True
-        with self._inherit_priority():
-            ranges = await self._sequence_ranges()
+        with self._execution.inherit_priority():
+            ranges = await self._execution.sequence_ranges()
             await ranges.take_expected({id: count * row_count for id, count in profile.draws.items()})
 
     def _with_draws(
@@ -227,43 +234,50 @@ class CodeExecutor(ExternalExecutor):
         parts = [bound.text, self._gateway.catalog.version, self._plan.context, gathered.entries, triggers]
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
-    async def _run_once(self, work: EvaluateGathered) -> CodeResult:
-        """Has a worker run the statement on the rows that are known so far, and adopts the plan that the run has
-        extended.
-        """
-        with self._inherit_priority():
-            ranges = await self._sequence_ranges()
-        rows = [list(table_rows) for table_rows in self._rows]
+    def _adopt(self, plan: GatherPlan) -> None:
+        self._execution.plan = self._gathered.plan = plan
+        self._rows.follow_plan()
+
+    async def _task(self) -> EvaluateCode:
+        """Returns the task that runs the statement on the rows that are known so far."""
+        with self._execution.inherit_priority():
+            ranges = await self._execution.sequence_ranges()
+        rows = [list(table_rows) for table_rows in self._rows.in_memory]
         self._unlocked = dict(self._discovery.unlocked)
         for table, (_, unlocked) in self._unlocked.items():
             rows[table] = unlocked + rows[table]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
-        work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
-        work.marked_tables = list(self._row_marks)
+        work = replace(self._runs.work, gathered=gathered, rows=rows, seq_states=ranges.starts)
+        work.marked_tables = list(self._marks.by_table)
         work.clock_readings = self._clock_readings
         self._discovery.drawn = set(ranges.blocks())
         self._discovery.has_previews = self._preview is not None
-        task = EvaluateCode(EvaluateExternal(work, self._files, self._directory), self._is_external, self._discovery)
-        run: CodeResult = await self._reads.compute(task)
-        if run.result.is_stale:
-            raise StalePlan(0)
+        external = EvaluateExternal(work, self._rows.files, self._rows.directory)
+        return EvaluateCode(external, self._is_external, self._discovery)
+
+    async def _supply(self, run: CodeResult) -> EvaluateCode | None:
+        await self._follow_run(run)
+        needs_another = await self._needs_another(run)
+        self._runs.note_files(run.result, is_last=not needs_another)
+        return await self._task() if needs_another else None
+
+    async def _follow_run(self, run: CodeResult) -> None:
+        """Adopts the plan that the run has extended."""
+        ranges = await self._execution.sequence_ranges()
+        had_profile = self._discovery.profile is not None
         # The run has met further sequences. So the ranges are made anew, and get the values that are already taken.
         if (run.plan.sequences, run.plan.sets_sequences) != (self._plan.sequences, self._plan.sets_sequences):
             self._gathered.unused = {**(self._gathered.unused or {}), **ranges.blocks()}
-            self._ranges = None
-        self._plan = self._gathered.plan = run.plan
+            self._execution.ranges = None
+        self._adopt(run.plan)
         self._clock_readings = run.result.clock_readings
-        self._keep_for_restart(self._clock_readings[: run.readings_before_tables])
+        self._runs.keep_for_restart(self._clock_readings[: run.readings_before_tables])
         self._scan_count += len(run.plan.scans)
         self._gathered.entries = run.entries
         self._discovery = run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
-        if task.discovery.profile is not None and run.is_complete:  # the worker may have added sequences
-            (await self._sequence_ranges()).starts = run.seq_starts
-        for _ in run.plan.tables[len(self._rows) :]:
-            self._rows.append({})
-            self._files.append([])
-        return run
+        if had_profile and run.is_complete:  # the worker may have added sequences
+            (await self._execution.sequence_ranges()).starts = run.seq_starts
 
     async def _needs_another(self, run: CodeResult) -> bool:
         """Gets whatever the run has lacked, such as rows, locks, time or values of sequences. Returns whether it lacked
@@ -297,9 +311,9 @@ class CodeExecutor(ExternalExecutor):
         self._require_writing(run.writes or (notifies and not self._gathered.session))
         if self._end_unlocked_reads():
             return True
-        await self._lock_marked(outcome, self._rows)
-        with self._inherit_priority():
-            ranges = await self._sequence_ranges()
+        await self._runs.lock_marked(outcome)
+        with self._execution.inherit_priority():
+            ranges = await self._execution.sequence_ranges()
             is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(outcome.seq_states)
         return is_extended or run.lacks_changes
 
@@ -309,18 +323,14 @@ class CodeExecutor(ExternalExecutor):
         Returns whether another run must follow. That is so if the run has revealed such a table, and had rows of it:
         only a run that knows of the table in advance reports which of its rows it has locked.
         """
-        marked_before = set(self._row_marks)
-        self._note_row_marks()
-        self._searched |= super()._searched_tables()
+        marked_before = set(self._marks.by_table)
+        self._marks.note(self._plan)
         self._may_catch_lock_errors = run.may_catch_lock_errors
         # A snapshot will not do if the statements will be replayed (replay.py), because they must find the same rows
         # again. Nor will it if rows that need locks are in temporary files.
-        if self._discovery.is_replayed or any(table in self._complete for table in self._row_marks):
-            self._require_range_locks()
-        return any(self._rows[table] for table in self._row_marks if table not in marked_before)
-
-    def _searched_tables(self) -> set[int]:
-        return self._searched
+        if self._discovery.is_replayed or any(table in self._rows.whole for table in self._marks.by_table):
+            self._marks.require_range_locks()
+        return any(self._rows.in_memory[table] for table in self._marks.by_table if table not in marked_before)
 
     def _require_writing(self, writes: bool) -> None:
         """Raises SelectWrites if the code `writes`, although its statement runs as a read."""
@@ -370,14 +380,14 @@ class CodeExecutor(ExternalExecutor):
             ]
         if outcome.error is not None and run.notices:
             outcome.error.detail[NOTICES] = run.notices
-        with self._inherit_priority():
-            ranges = await self._sequence_ranges()
+        with self._execution.inherit_priority():
+            ranges = await self._execution.sequence_ranges()
             # A statement that has only stopped keeps its values for its next run.
             if self._has_guessed and stopped_statement(outcome.error) is None:
                 await ranges.give_back_unused(outcome.seq_states)
             self._bound.drawn = ranges.blocks()
-            await self._conclude(outcome, ranges)
-        await self._write(outcome)
+            await self._runs.conclude(outcome)
+        await self._execution.write(outcome)
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
             outcome.effects.append(Effect(EffectKind.DEFERS, "", None))
@@ -394,8 +404,8 @@ class CodeExecutor(ExternalExecutor):
         if isinstance(access := self._reads.access, LockingAccess):
             access.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
         self._gathered.lock_timeout_ms = timeout_ms or self._lock_timeout_ms  # for sequences
-        if self._ranges is not None:
-            self._ranges.lock_timeout_ms = self._gathered.lock_timeout_ms
+        if self._execution.ranges is not None:
+            self._execution.ranges.lock_timeout_ms = self._gathered.lock_timeout_ms
 
     async def _lock_table(self, request: TableLockRequest) -> bool:
         """Carries out a LOCK TABLE of the code. Returns whether the lock is granted; only NOWAIT can make that False.
@@ -476,8 +486,8 @@ class CodeExecutor(ExternalExecutor):
         if any(fetched is None or fetched.packed for fetched in await self._add_rows(dependent_reads)):
             self._clock_readings = self._clock_readings[: run.readings_before_writes]
         for id in run.result.needed_tables:
-            self._require_range_locks()
-            await self._write_whole_to_files(self._position(id))
+            self._marks.require_range_locks()
+            await self._write_whole_to_files(self._rows.position_of(id))
         self._count_run(self._has_new_rows or must_draw_again)
         will_differ = self._has_new_rows or must_draw_again or run.has_met_closed_table or preview is not None
         if will_differ or not run.is_complete:
@@ -523,7 +533,8 @@ class CodeExecutor(ExternalExecutor):
     def _begin_preview(self, access: LockingAccess) -> _Preview:
         snapshot = access.snapshot or SnapshotAccess(self._gateway.reads, self._reads.user)
         snapshot.txn = access.session.txn
-        return _Preview(TxnSnapshotAccess(snapshot, access), [dict(rows) for rows in self._rows], self._narrow_runs)
+        locked_rows = [dict(rows) for rows in self._rows.in_memory]
+        return _Preview(TxnSnapshotAccess(snapshot, access), locked_rows, self._narrow_runs)
 
     async def _satisfies_keys(self, run: CodeResult, snapshot: TxnSnapshotAccess) -> bool:
         """Returns whether the snapshot shows that the run's writes violate none of its `withholding_keys`.
@@ -546,9 +557,9 @@ class CodeExecutor(ExternalExecutor):
         preview = self._preview
         self._preview = None
         if preview is not None:
-            for table in range(len(self._rows)):
-                is_kept = table < len(preview.rows) and table not in self._complete
-                self._rows[table] = preview.rows[table] if is_kept else {}
+            for table in range(len(self._rows.in_memory)):
+                is_kept = table < len(preview.rows) and table not in self._rows.whole
+                self._rows.in_memory[table] = preview.rows[table] if is_kept else {}
         return preview
 
     def _keep_readings_before(self, run: CodeResult, scans: list[int]) -> bool:
@@ -601,7 +612,7 @@ class CodeExecutor(ExternalExecutor):
 
     async def _read_plan(self, number: int, by_scan: dict[int, Fetched]) -> ReadPlan:
         """Plans the read of the scan with this `number`, given the rows of earlier scans."""
-        locate = self._locate(number, by_scan)
+        locate = self._reader.locate(number, by_scan)
         locate.limit += SPARE_ROWS if locate.limit and locate.context.defers_locks else 0
         plan: ReadPlan = await self._reads.compute(locate)
         return plan
@@ -612,19 +623,14 @@ class CodeExecutor(ExternalExecutor):
         Otherwise the scans of this run stay unread, and so do not count as known. A changed row may have other partners
         in a join, so all scans must then be read again.
         """
-        total = 0
-        has_changed = False
-        for plan, fetched in zip(plans, await self._add_rows(plans), strict=True):
-            count = 0 if fetched is None else len(fetched.packed)
-            total += count
-            if (table := self._position(plan.table.id)) in self._wanted:
+        tables = [self._rows.position_of(plan.table.id) for plan in plans]
+        locked = await lock_chosen(self._reads, plans, [self._unlocked[table][1] for table in tables], self._add_rows)
+        for table, count in zip(tables, locked.counts, strict=True):
+            if table in self._wanted:
                 self._wanted[table] -= count
-            _, unlocked = self._unlocked[table]
-            if fetched is None or await self._reads.compute(NewRows(plan.table, unlocked, fetched.packed)):
-                has_changed = True
-        if has_changed:
+        if locked.has_changed:
             self._known = set()
-        elif total > 0:
+        elif any(locked.counts):
             return True
         self._discovery.known = self._known
         return False
@@ -634,7 +640,7 @@ class CodeExecutor(ExternalExecutor):
         scan = self._plan.scans[number]
         unlocked = self._discovery.unlocked
         is_offered = scan.wait == WaitPolicy.SKIP_LOCKED and self._unlocked_reads is None
-        if is_offered and fetched.packed and scan.table not in self._complete:
+        if is_offered and fetched.packed and scan.table not in self._rows.whole:
             earlier = unlocked[scan.table][1] if scan.table in unlocked else []
             unlocked[scan.table] = scan, earlier + fetched.packed
             self._has_new_rows = True
@@ -646,8 +652,8 @@ class CodeExecutor(ExternalExecutor):
 
         Returns the rows of each read, or None for one whose whole table is in temporary files.
         """
-        tables = [self._position(plan.table.id) for plan in plans]
-        wanted = [number for number, table in enumerate(tables) if table not in self._complete]
+        tables = [self._rows.position_of(plan.table.id) for plan in plans]
+        wanted = [number for number, table in enumerate(tables) if table not in self._rows.whole]
         all_fetched = await self._try_fetch([plans[number] for number in wanted])
         # After an overflow, each read is tried alone. One that is too large even so moves its table to files.
         if all_fetched is None and len(plans) > 1:
@@ -672,8 +678,10 @@ class CodeExecutor(ExternalExecutor):
 
         Such files replace a locking read only if they were read under locks themselves.
         """
-        if any(not plan.context.at_snapshot and self._position(plan.table.id) in self._complete for plan in plans):
-            self._require_range_locks()
+        if any(
+            not plan.context.at_snapshot and self._rows.position_of(plan.table.id) in self._rows.whole for plan in plans
+        ):
+            self._marks.require_range_locks()
 
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
         """Returns the rows of the reads, or None if they are too many for memory."""
@@ -691,29 +699,24 @@ class CodeExecutor(ExternalExecutor):
 
         Moves the table to files if memory would overflow.
         """
-        rows = self._rows[table]
+        rows = self._rows.in_memory[table]
         packed = [piece for piece in dict.fromkeys(packed) if piece not in rows]
-        if sum(map(len, packed)) + sum([sum(map(len, table_rows)) for table_rows in self._rows]) > MAX_IN_MEMORY_BYTES:
+        if sum(map(len, packed)) + self._rows.size > MAX_IN_MEMORY_BYTES:
             await self._write_whole_to_files(table)
         elif packed and (
             not rows or await self._reads.compute(NewRows(self._plan.tables[table].table, [*rows], packed))
         ):
-            rows.update(dict.fromkeys(packed))
+            self._rows.add(table, packed)
             self._has_new_rows = True
 
     async def _write_whole_to_files(self, table: int) -> None:
         """Replaces the table's rows in memory with temporary files that have all its rows."""
-        if table in self._row_marks:
-            self._require_range_locks()
-        if table not in self._complete:
+        if table in self._marks.by_table:
+            self._marks.require_range_locks()
+        if table not in self._rows.whole:
             self._is_external = self._has_new_rows = True
-            self._rows[table].clear()
             self._discovery.unlocked.pop(table, None)
-            await self._write_table_to_files(table)
-
-    def _position(self, id: int) -> int:
-        """Returns the position in the plan of the table with this id."""
-        return [stored.table.id for stored in self._plan.tables].index(id)
+            await self._reader.read_whole(table, self._rows)
 
 
 def _without_locks(plan: ReadPlan) -> ReadPlan:

@@ -32,7 +32,7 @@ from nodes.gateway.execution.access import (
     TxnSnapshotAccess,
     across_splits,
 )
-from nodes.gateway.execution.code import CodeExecutor
+from nodes.gateway.execution.code import CodeRunner
 from nodes.gateway.execution.effects import (
     add_sequence_effects,
     emptying_statements,
@@ -40,17 +40,20 @@ from nodes.gateway.execution.effects import (
     has_last_writes,
     notifying_statements,
 )
-from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor
+from nodes.gateway.execution.gathering import run_gathered
 from nodes.gateway.execution.index_aggregates import aggregate_behind_index
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
-from nodes.gateway.execution.moving import MoveExecutor
+from nodes.gateway.execution.moving import clear_rows, move_rows, set_sequences
 from nodes.gateway.execution.read_log import ReadLog
+from nodes.gateway.execution.restoring import restore_rows
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
+from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, parts_of
-from nodes.gateway.execution.undoing import UndoExecutor
+from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, as_writes, in_pages, with_restarts
+from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.databases import next_markers, require_database
 from nodes.sql.interruptions import SelectWrites, stopped_statement
@@ -66,13 +69,13 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode  # splits an encoded 
 _TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
 _KEYS_SAVEPOINT = "keys".ljust(64)
 MAX_FIRED_NOTICES = 1_000  # further notices of deferred triggers are dropped
-_OWN_EXECUTORS: dict[PlanKind, type[GatherExecutor]] = {
-    PlanKind.RESTORE: RestoreExecutor,
-    PlanKind.JUDGE_UNDO: UndoExecutor,
-    PlanKind.UNDO: UndoExecutor,
-    PlanKind.MOVE_ROWS: MoveExecutor,
-    PlanKind.CLEAR_ROWS: MoveExecutor,
-    PlanKind.SET_SEQUENCES: MoveExecutor,
+_MAINTENANCE: dict[PlanKind, Callable[[Execution], Awaitable[GatherResult]]] = {
+    PlanKind.RESTORE: restore_rows,
+    PlanKind.JUDGE_UNDO: judge_undo,
+    PlanKind.UNDO: undo_rows,
+    PlanKind.MOVE_ROWS: move_rows,
+    PlanKind.CLEAR_ROWS: clear_rows,
+    PlanKind.SET_SEQUENCES: set_sequences,
 }
 
 T = TypeVar("T")
@@ -211,14 +214,12 @@ class Executor:
     async def _gathered(
         self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
     ) -> msgspec.Raw:
-        """Runs a gathered statement with the executor for its kind, and returns its encoded Result."""
+        """Runs a gathered statement in the way of its kind, and returns its encoded Result."""
         bound.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
-        executor_class = GatherExecutor if gathered.page is None else PageExecutor
-        executor_class = _OWN_EXECUTORS.get(bound.kind, executor_class)
-        executor = executor_class(self._gateway, reads, number, bound, gathered, self._catalog_ts)
+        execution = Execution(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
-            return await executor.run()
-        code = CodeExecutor(executor, [])
+            return await execution.complete(_MAINTENANCE.get(bound.kind, run_gathered))
+        code = CodeRunner(execution, [])
         result = await code.run()
         if code.replay and not self._may_replay:
             raise NotSupported("code that changes the schema beside other statements: send it alone")
@@ -246,10 +247,10 @@ class Executor:
                 reads.searches = self._searches
                 # The triggers of a temporary table may write to a database that a move has closed meanwhile.
                 reads.absent = next_markers(require_database(self._gateway.catalog.table, plan.context.database))
-                parent = GatherExecutor(
+                execution = Execution(
                     self._gateway, reads, 0, BoundStatement(PlanKind.CALL, {}, MergePlan(), (), -1), gathered, 0
                 )
-                result = msgspec.msgpack.decode(await CodeExecutor(parent, due.events).run(), type=Result)
+                result = msgspec.msgpack.decode(await CodeRunner(execution, due.events).run(), type=Result)
                 fired.notices = (fired.notices + result.notices)[:MAX_FIRED_NOTICES]
                 fired.effects += result.effects
         return fired

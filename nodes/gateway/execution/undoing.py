@@ -2,77 +2,74 @@
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
 
 import msgspec
 
 from nodes.gateway.execution.access import LockingAccess
-from nodes.gateway.execution.gathering import GatherExecutor
 from nodes.gateway.execution.shard_reads import TableScan
-from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.execution.state import Execution
+from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.undoing import Draws, FindRivals, Judgement, JudgeRows, UndoRows
-from nodes.sql.plan import PlanKind
 from nodes.sql.schema import SequenceState
 from nodes.sql.undo import CountRows, LocateChanged
 from txstore.protocol.requests import Result
 
 
-class UndoExecutor(GatherExecutor):
-    """Runs a JUDGE_UNDO or an UNDO_ROWS."""
+async def judge_undo(execution: Execution) -> GatherResult:
+    """Reads the changed rows, and then those that their constraints concern. A transaction keeps their locks."""
+    reads = execution.reads
+    gathered = execution.gathered
+    for_update = msgspec.structs.replace(execution.context, writes=isinstance(reads.access, LockingAccess), max_rows=0)
+    (present,) = await reads.fetch([await reads.compute(LocateChanged(for_update, gathered))])
+    task = JudgeRows(execution.context, gathered, present.packed, is_preview=not for_update.writes)
+    judgement: Judgement = await evaluate(reads, task, partial(_supply_values, execution, task))
+    findings = [judgement.findings]
+    for query in judgement.count_queries:
+        scan = TableScan(reads, query, execution.context.max_rows)
+        while not scan.is_done:
+            if packed := (await scan.next_page()).packed:
+                findings.append(await reads.compute(CountRows(query, packed)))
+    for search in judgement.searches:
+        assert search.read.index is not None, "rivals are searched in their index"
+        (candidates,) = await reads.fetch([search.read])
+        if packed := candidates.packed:
+            comparison = FindRivals(gathered, search.read.index, search.old_rows, packed)
+            findings.append(await evaluate(reads, comparison))
+    return _encoded(Result(rows=[[encoded] for encoded in findings], row_count=len(findings)))
 
-    async def _run_at_any_size(self) -> GatherResult:
-        result = await (self._judge() if self._bound.kind == PlanKind.JUDGE_UNDO else self._undo())
-        return GatherResult(msgspec.Raw(msgspec.msgpack.encode(result)), result.row_count)
 
-    async def _judge(self) -> Result:
-        """Reads the changed rows, and then those that their constraints concern. A transaction keeps their locks."""
-        reads = self._reads
-        gathered = self._gathered
-        for_update = msgspec.structs.replace(self._context, writes=isinstance(reads.access, LockingAccess), max_rows=0)
-        (present,) = await reads.fetch([await reads.compute(LocateChanged(for_update, gathered))])
-        task = JudgeRows(self._context, gathered, present.packed, is_preview=not for_update.writes)
-        judgement: Judgement | Draws = await self._in_postgres(task)
-        if isinstance(judgement, Draws):
-            task.sequence_starts = await self._draw(judgement)
-            judgement = await self._in_postgres(task)
-        assert isinstance(judgement, Judgement), "the task has got all that it asked for"
-        findings = [judgement.findings]
-        for query in judgement.count_queries:
-            scan = TableScan(reads, query, self._context.max_rows)
-            while not scan.is_done:
-                if packed := (await scan.next_page()).packed:
-                    findings.append(await reads.compute(CountRows(query, packed)))
-        for search in judgement.searches:
-            assert search.read.index is not None, "rivals are searched in their index"
-            (candidates,) = await reads.fetch([search.read])
-            if packed := candidates.packed:
-                comparison = FindRivals(gathered, search.read.index, search.old_rows, packed)
-                findings.append(await self._in_postgres(comparison))
-        return Result(rows=[[encoded] for encoded in findings], row_count=len(findings))
+async def _supply_values(execution: Execution, task: JudgeRows, outcome: Judgement | Draws) -> JudgeRows | None:
+    if isinstance(outcome, Judgement):
+        return None
+    assert not task.sequence_starts, "the task has got all that it asked for"
+    task.sequence_starts = await _draw(execution, outcome)
+    return task
 
-    async def _draw(self, draws: Draws) -> dict[int, SequenceState]:
-        """Returns the state of each column's sequence before the values that it takes. A preview takes none."""
-        access = self._reads.access
-        allocator = self._gateway.sequences
-        deadline = self._reads.deadline
-        if not isinstance(access, LockingAccess):
-            return {at: await allocator.take(sequence, 0, deadline, 0) for at, sequence in draws.sequences.items()}
-        with allocator.inherit_priority([sequence.id for sequence in draws.sequences.values()], access):
-            return {
-                at: await allocator.take(sequence, draws.count, deadline, 0) for at, sequence in draws.sequences.items()
-            }
 
-    async def _undo(self) -> Result:
-        access = self._reads.access
-        assert isinstance(access, LockingAccess), "a write runs under locks"
-        outcome: GatherResult = await self._in_postgres(UndoRows(self._context, self._gathered))
-        await self._reads.write(outcome.steps)
-        access.defer_to_commit(outcome.checks)  # a later statement may bring back a parent, or remove a child
-        return Result(row_count=outcome.row_count)
+async def _draw(execution: Execution, draws: Draws) -> dict[int, SequenceState]:
+    """Returns the state of each column's sequence before the values that it takes. A preview takes none."""
+    access = execution.reads.access
+    allocator = execution.gateway.sequences
+    deadline = execution.reads.deadline
+    if not isinstance(access, LockingAccess):
+        return {at: await allocator.take(sequence, 0, deadline, 0) for at, sequence in draws.sequences.items()}
+    with allocator.inherit_priority([sequence.id for sequence in draws.sequences.values()], access):
+        return {
+            at: await allocator.take(sequence, draws.count, deadline, 0) for at, sequence in draws.sequences.items()
+        }
 
-    async def _in_postgres(self, task: JudgeRows | FindRivals | UndoRows) -> Any:
-        """Has a worker run the task, and returns its result. Raises StalePlan if the table has changed."""
-        if (result := await self._reads.compute(task)) is None:
-            raise StalePlan(0)
-        return result
+
+async def undo_rows(execution: Execution) -> GatherResult:
+    """Writes the old versions of rows, and leaves the checks of their constraints to the commit."""
+    access = execution.reads.access
+    assert isinstance(access, LockingAccess), "a write runs under locks"
+    outcome: GatherResult = await evaluate(execution.reads, UndoRows(execution.context, execution.gathered))
+    await execution.reads.write(outcome.steps)
+    access.defer_to_commit(outcome.checks)  # a later statement may bring back a parent, or remove a child
+    return _encoded(Result(row_count=outcome.row_count))
+
+
+def _encoded(result: Result) -> GatherResult:
+    return GatherResult(msgspec.Raw(msgspec.msgpack.encode(result)), result.row_count)

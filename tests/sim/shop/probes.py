@@ -7,7 +7,7 @@ from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.steps import StepRunner
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.executor import Executor
-from nodes.gateway.execution.gathering import GatherExecutor
+from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
 from nodes.postgres.execution.evaluation import EvaluateGathered
@@ -17,9 +17,7 @@ _before(SnapshotAccess, "run")(lambda self, parts, deadline: _if(self.ts, "gathe
 _before(SequenceAllocator, "_on_taken")(
     lambda self, sequence, timeout, requests, *rest: _if(requests[1:], "sequence advanced for several statements")
 )
-_before(GatherExecutor, "_gather")(
-    lambda self, scan, limit, pages=None: _if(pages and any(pages.after.values()), "later page of a write")
-)
+_before(ScanReader, "gather_page")(lambda self, pages: _if(any(pages.after.values()), "later page of a write"))
 _after(EvaluateGathered, "run")(
     lambda self, result, evaluator: _if(result.dependent_reads, "rows read that changes concern")
 )

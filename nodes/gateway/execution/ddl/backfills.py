@@ -18,7 +18,8 @@ from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotA
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.multi_step import TxnBody
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
-from nodes.gateway.failures.errors import StalePlan, table_changed
+from nodes.gateway.execution.supply_loop import evaluate
+from nodes.gateway.failures.errors import table_changed
 from nodes.postgres.ddl.changes import BackfillPage
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.ddl.passes import TablePass
@@ -155,9 +156,7 @@ class Backfiller:
             self._request.seq_states.get(sequence.name, initial(sequence)) for sequence in backfill.sequences
         ]
         work = BackfillPage(self._request, backfill, page.packed, seq_states, statements.seed(), conflicts or [])
-        converted: GatherResult = await statements.compute(work, self._txn.user, self._deadline)
-        if converted.is_stale:
-            raise StalePlan(0)
+        converted: GatherResult = await evaluate(self._reads(self._txn.access), work)
         return converted
 
     def _reads(self, access: ShardAccess) -> ShardReads:

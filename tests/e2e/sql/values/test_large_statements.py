@@ -28,8 +28,8 @@ LIMITS = (
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
     "nodes.postgres.execution.evaluation:SPOOL_ROWS=150",
     "nodes.postgres.execution.evaluation:MAX_CHANGED_ROWS=150",
-    "nodes.gateway.execution.gathering:MAX_GATHERED_BYTES=9000",
-    "nodes.gateway.execution.gathering:MAX_IN_MEMORY_BYTES=4000",
+    "nodes.gateway.execution.row_set:MAX_GATHERED_BYTES=9000",
+    "nodes.gateway.execution.row_set:MAX_IN_MEMORY_BYTES=4000",
     "nodes.postgres.execution.external:BATCH_ROWS=70",
     "nodes.gateway.sessions.statements.copy:MAX_UNSTAGED_BYTES=300000",
 )

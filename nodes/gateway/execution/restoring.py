@@ -1,0 +1,19 @@
+"""Writes the rows of a backup, which need no other rows (nodes/postgres/execution/restoring.py)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from nodes.gateway.execution.state import Execution
+from nodes.gateway.execution.supply_loop import evaluate
+from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.restoring import RestoreRows
+from txstore.protocol.requests import Result
+
+
+async def restore_rows(execution: Execution) -> GatherResult:
+    task = RestoreRows(execution.context, execution.gathered, execution.gateway.statements.seed())
+    outcome: GatherResult = await evaluate(execution.reads, task)
+    await execution.write(outcome)
+    outcome.result = msgspec.Raw(msgspec.msgpack.encode(Result(row_count=outcome.row_count)))
+    return outcome

@@ -1,0 +1,143 @@
+"""Locks on the shards the rows that PostgreSQL has locked, if they were read without locks.
+
+Below SERIALIZABLE, a statement's scans read a snapshot (isolation.py). Its writes lock their rows, and `RowMarks` locks
+those of FOR UPDATE, which PostgreSQL calls a *row mark*. Conflicts, cascades and constraints read under locks at every
+level.
+
+At every level, the scans of SKIP LOCKED read the free rows without locking them, and PostgreSQL chooses among them.
+`lock_chosen` then locks these, before any write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from nodes.core.txn.messages import concurrent_update
+from nodes.gateway.execution.shard_reads import Fetched, ShardReads
+from nodes.gateway.failures.restarts import Reason, Restart
+from nodes.postgres.execution.evaluation import GatherResult
+from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.rows import PackedRows
+from nodes.sql.gather.steps import NewRows, RereadRows
+from nodes.sql.interruptions import stopped_statement
+from nodes.sql.locks import LockMode, WaitPolicy
+from nodes.sql.plan import GatherPlan, Scan
+
+Fetch = Callable[[list[ReadPlan]], Awaitable[Sequence[Fetched | None]]]
+
+
+class RowMarks:
+    """The row marks of a statement that searches a snapshot. `by_table` has the scans whose rows need locks."""
+
+    def __init__(self, reads: ShardReads) -> None:
+        self.by_table: dict[int, list[Scan]] = {}
+        self._reads = reads
+        self._searched: set[int] = set()  # the tables that it has searched, and not just read for SKIP LOCKED
+        self._locked: dict[int, PackedRows] = {}  # what `lock` has locked last
+
+    def note(self, plan: GatherPlan) -> None:
+        """Notes which of the plan's scans need locks on their rows afterwards, and which tables will be written.
+
+        The scans of a write with code need these locks too. Code may rely on a row that it does not write in the end,
+        because a trigger or a handler prevents that.
+        """
+        for scan in plan.scans if self._reads.searches is not None else ():
+            if scan.wait == WaitPolicy.SKIP_LOCKED:
+                continue
+            self._searched.add(scan.table)
+            if scan.table in plan.written and scan.wait == WaitPolicy.WAIT:
+                self._reads.will_write(plan.tables[scan.table].table)
+            if scan.has_row_mark or (scan.writes and plan.runs_code):
+                self.by_table.setdefault(scan.table, []).append(scan)
+                self._locked = {}  # its mode may be stronger
+
+    def require_range_locks(self) -> None:
+        """Gives up a search in a snapshot, so that the statement runs again and locks all that it searches.
+
+        Call it if rows in temporary files need locks. They are too many to lock them one by one.
+        """
+        if self._reads.searches is not None:
+            raise Restart(Reason.SEARCH_ABANDONED)
+
+    def start_over(self) -> None:
+        """Forgets what it has locked, because those steps may have been undone."""
+        self._locked = {}
+
+    async def lock(
+        self, plan: GatherPlan, context: ReadContext, outcome: GatherResult, rows: list[dict[bytes, None]]
+    ) -> None:
+        """Locks those of the `rows` that PostgreSQL has locked. Raises `concurrent_update` if one has changed since the
+        snapshot.
+
+        After an error, or with ON CONFLICT, it also locks all searched rows of the tables that the statement writes.
+        The error or the conflict may be due to a row that another transaction is just deleting, and PostgreSQL does not
+        say which row that is.
+        """
+        reads = self._reads
+        if reads.searches is None or stopped_statement(outcome.error) is not None:
+            return
+        if plan.sets_sequences and (plan.written or self.by_table) and self._searched:
+            raise Restart(Reason.SEARCH_ABANDONED)  # a run in a new snapshot would repeat the setval
+        chosen = {
+            position: [outcome.touched[position]] if position in outcome.touched else list(rows[position])
+            for position in self.by_table
+        }
+        if outcome.error is not None or plan.resolves_conflicts:
+            chosen.update({position: list(rows[position]) for position in plan.written if position in self._searched})
+        if chosen == self._locked:
+            return
+        self._locked = chosen
+        read_plans = []
+        for position, packed in chosen.items():
+            table = plan.tables[position].table
+            locking = self._locking_context(plan, context, position)
+            parts = await reads.compute(RereadRows(locking, table, packed))
+            read_plans.append(ReadPlan(locking, table, parts, "by key"))
+        for read_plan, locked in zip(read_plans, await reads.fetch(read_plans), strict=True):
+            # FOR KEY SHARE allows a row to have changed, but not to be gone. The parameters are the keys' values, so
+            # they tell how many rows were asked for.
+            if read_plan.context.row_mode == LockMode.KS:
+                key_values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
+                if sum([batch.row_count for batch in locked.batches]) < key_values // len(read_plan.table.primary_key):
+                    raise concurrent_update()
+
+    def _locking_context(self, plan: GatherPlan, context: ReadContext, table: int) -> ReadContext:
+        """Returns the context that locks a table's rows in the strongest way among its marks."""
+        marks = self.by_table.get(table) or [Scan(table)]
+        # From the weakest, the modes are FOR KEY SHARE (KS), FOR SHARE (S), FOR NO KEY UPDATE (NX) and FOR UPDATE (X).
+        # A `row_mode` weakens the S of a read to KS, or the X of a write to NX.
+        strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
+        wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
+        has_other_keys = any(detail_of(index).is_unique for index in plan.tables[table].indexes)
+        # KS protects only the primary key, whereas FOR KEY SHARE must protect every unique key.
+        if all(scan.is_key_share for scan in marks) and not has_other_keys:
+            return msgspec.structs.replace(context, wait=wait, row_mode=LockMode.KS)
+        return msgspec.structs.replace(context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
+
+
+class Locked(NamedTuple):
+    """Holds the `counts` of rows that each read of `lock_chosen` has locked, and whether any of them `has_changed`."""
+
+    counts: list[int]
+    has_changed: bool
+
+
+async def lock_chosen(reads: ShardReads, chosen: list[ReadPlan], offered: list[PackedRows], fetch: Fetch) -> Locked:
+    """Locks the rows that SKIP LOCKED has chosen, except those that others have taken meanwhile.
+
+    For each of the `chosen` reads, `offered` has the rows from which PostgreSQL chose. A locked row has changed if it
+    is not among these. `fetch` carries out the reads, and returns None for one whose rows it cannot show.
+    """
+    counts = list[int]()
+    has_changed = False
+    for plan, unlocked, locked in zip(chosen, offered, await fetch(chosen), strict=True):
+        counts.append(0 if locked is None else sum([batch.row_count for batch in locked.batches]))
+        if locked is None:
+            has_changed = True
+        elif not has_changed and not set(unlocked).issuperset(locked.packed):  # the same rows may be packed differently
+            has_changed = await reads.compute(NewRows(plan.table, unlocked, locked.packed))
+    return Locked(counts, has_changed)

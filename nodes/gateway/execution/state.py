@@ -1,0 +1,136 @@
+"""Holds what one execution of a gathered statement keeps over all its evaluations, and ends that execution.
+
+Tables and scans are identified by their positions in the `GatherPlan`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
+
+import msgspec
+
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.effects import record_effects
+from nodes.gateway.execution.row_marks import RowMarks
+from nodes.gateway.execution.sequences import SequenceRanges
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.postgres.client.temp_files import ReadTempFile
+from nodes.postgres.execution.evaluation import GatherResult
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.plan import BoundStatement, GatherStatement
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+
+
+class Execution:
+    """One execution of a gathered statement, whose rounds go through `reads`. A restart makes a new one.
+
+    `number` is the statement's place in its request, and `catalog_ts` is as in `StatementProcessor.plan`.
+    """
+
+    def __init__(
+        self,
+        gateway: Services,
+        reads: ShardReads,
+        number: int,
+        bound: BoundStatement,
+        gathered: GatherStatement,
+        catalog_ts: int,
+    ) -> None:
+        self.gateway = gateway
+        self.reads = reads
+        self.bound = bound
+        self.gathered = gathered
+        self.catalog_ts = catalog_ts
+        self.plan = gathered.plan  # with what this execution has added, such as the keys of a union of searches
+        max_rows = gateway.host.constants.gather_rows if gathered.page is None else 0
+        self.context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
+        self.ranges: SequenceRanges | None = None  # the values of sequences that the next run may use
+        self.spools: list[str] = []  # the directories that may hold the later pages of a large result
+        self.checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
+        self.marks = RowMarks(reads)
+        if reads.searches is not None:
+            self.marks.note(self.plan)
+
+    async def complete(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> msgspec.Raw:
+        """Lets `evaluate` run the statement and write its changes. Then it verifies the plan, the constraints and the
+        expected number of rows, and returns the encoded Result.
+
+        Raises StalePlan, IndexUnusable if the shards should run the statement themselves, or the error for the client.
+        """
+        try:
+            outcome = await self._verified(evaluate)
+            access = self.reads.access
+            if outcome.effects and not self.bound.is_explained:
+                outcome.result = record_effects(access, self.gathered, outcome.effects, outcome.result)
+            if outcome.spooled_pages:
+                if isinstance(access, LockingAccess):
+                    access.spools.append(self.spools[-1])
+                self.gateway.spool.keep(self.spools.pop(), self.reads.user, outcome.spooled_pages)
+            return outcome.result
+        finally:
+            for directory in self.spools:
+                self.gateway.spool.delete(directory)
+
+    async def _verified(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> GatherResult:
+        bound = self.bound
+        failure: StoreError | None = None
+        try:
+            with self.inherit_priority():
+                outcome = await evaluate(self)
+        except (BadRequest, ConstraintViolation) as error:
+            failure = error
+            outcome = GatherResult(error=error.info)
+        await self.reads.validate_plan()  # an outdated plan may also have caused the error
+        if outcome.error is not None:
+            raise failure or StoreError.of(outcome.error)
+        access = self.reads.access
+        if isinstance(access, LockingAccess):
+            await self.reads.check(access.defer(self.checks, self.gathered))
+        bound.row_count = outcome.row_count
+        has_wrong_count = bound.expect_rows >= 0 and bound.expect_rows != outcome.row_count
+        if has_wrong_count and not bound.is_explained:
+            raise ExpectationFailed.of_rows(bound.expect_rows, outcome.row_count)
+        return outcome
+
+    async def write(self, outcome: GatherResult) -> None:
+        """Sends the steps that write an evaluation's changes, also from temporary files, and keeps their checks."""
+        await self.reads.write(outcome.steps)
+        self.checks += outcome.checks
+        for name in outcome.change_files:
+            content: bytes = await self.reads.compute(ReadTempFile(name))
+            await self.write(msgspec.msgpack.decode(content, type=GatherResult))
+
+    def allow_files(self) -> None:
+        """Prepares for runs that may use temporary files.
+
+        From now on, the number of rows in memory has a limit even for one page of a result, and `gathered` is a copy
+        that the runs may change.
+        """
+        self.gathered = msgspec.structs.replace(self.gathered, page=None)
+        self.context = msgspec.structs.replace(self.context, max_rows=self.gateway.host.constants.gather_rows)
+
+    def inherit_priority(self) -> AbstractContextManager[None]:
+        """Returns a context in which the statement's sequences have the priority of its transaction (sequences.py)."""
+        access = self.reads.access
+        ids = [sequence.id for sequence, _ in self.plan.sequences]
+        if not ids or not isinstance(access, LockingAccess):
+            return nullcontext()
+        return self.gateway.sequences.inherit_priority(ids, access)
+
+    async def sequence_ranges(self) -> SequenceRanges:
+        """Returns the values of sequences for the evaluation, and takes them if this is the first call.
+
+        An evaluation that was given up leaves its values to the next one.
+        """
+        if self.ranges is not None:
+            return self.ranges
+        reads = self.reads
+        sequences = self.gateway.sequences.source_for(reads.access)
+        self.ranges = ranges = SequenceRanges(sequences, self.gathered, reads.deadline, self.bound.is_explained)
+        if self.plan.runs_code:
+            ranges.vary_starts(self.gateway.host.rng.random())
+        await ranges.begin(reads if self.catalog_ts else None, self.context)
+        return ranges
