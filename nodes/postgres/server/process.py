@@ -68,6 +68,9 @@ SETTINGS = {
     "max_locks_per_transaction": 64, "client_connection_check_interval": "50ms", "default_statistics_target": 10,
     "TimeZone": "UTC", "DateStyle": "ISO", "search_path": "public", "debug_pretty_print": "off",
 }  # fmt: skip
+# By default, glibc returns a statement's memory to the kernel at once, and the next statement pays a page fault for
+# each page. That was a third of the time of a wide join. With these settings, a process keeps up to 8 MB (mallopt(3)).
+ENVIRONMENT = {"LC_ALL": "C", "MALLOC_TRIM_THRESHOLD_": str(8 << 20), "MALLOC_MMAP_THRESHOLD_": str(4 << 20)}
 _PARENT_DEATH_SIGNAL = 1  # prctl's PR_SET_PDEATHSIG
 
 log = logging.getLogger("txstore.node")
@@ -230,7 +233,7 @@ class PostgresServer:
         prepare = partial(self._prepare_process, program, is_trusted)
         return subprocess.Popen(
             [self._programs / program, *arguments], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=stderr,
-            text=True, cwd=self.socket_dir, env={"LC_ALL": "C"}, preexec_fn=prepare,
+            text=True, cwd=self.socket_dir, env=ENVIRONMENT, preexec_fn=prepare,
         )  # fmt: skip
 
     def _prepare_process(self, program: str, is_trusted: bool) -> None:

@@ -110,6 +110,9 @@ def timestamptz_to_text(micros: int | None) -> str | None:
     """Formats the time as PostgreSQL does in UTC, without trailing zeros in the fraction."""
     if micros is None or micros in INFINITY_NAMES:
         return INFINITY_NAMES.get(micros or 0)
+    if _FIRST <= micros <= _LAST:
+        text = str(_NAIVE_EPOCH + timedelta(0, 0, micros))
+        return f"{text.rstrip('0') if micros % 1_000_000 else text}+00"
     return zones.local_text(micros, " ", "+00")
 
 
