@@ -478,6 +478,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     filters_by_calls: bool = False  # see nodes/postgres/planning/filtering.py
     unions: list[UnionFilter] = []
     aggregation: Aggregation = Aggregation.NONE
+    may_be_generic: bool = False  # see nodes/postgres/planning/generic_plans.py
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as

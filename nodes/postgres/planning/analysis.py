@@ -45,6 +45,7 @@ from nodes.postgres.planning.calls import calls_in, may_be_overloaded
 from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.planning.expressions import EmbeddedExpressions
 from nodes.postgres.planning.filtering import filters_by_calls
+from nodes.postgres.planning.generic_plans import may_be_generic
 from nodes.postgres.planning.money import refuse_foreign_money
 from nodes.postgres.planning.time_input import time_input_of
 from nodes.postgres.session import effects
@@ -707,6 +708,8 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement) -> GatherP
     source = EmbeddedExpressions(database, partial(_explain, database, is_own=True))
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained, source)
     gathered = planner.plan
+    # The tree lacks the parameters in the target of ON CONFLICT.
+    gathered.may_be_generic = not gathered.resolves_conflicts and may_be_generic(statement, database.names.function)
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return gathered
     if isinstance(plan.pushdown, SearchPlan) and finds_all_rows_by_filter(gathered):
