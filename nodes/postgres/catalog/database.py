@@ -16,14 +16,15 @@ from __future__ import annotations
 import json
 import re
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import AbstractContextManager
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import xxhash
 from msgspec.structs import replace
 
 from nodes.graphs import closure
+from nodes.lru import LruCache
 from nodes.postgres.catalog import privileges
 from nodes.postgres.catalog.altering import alter_table_sql
 from nodes.postgres.catalog.collations import fold
@@ -39,6 +40,7 @@ from nodes.postgres.catalog.scripts import (
     without_domain_checks,
 )
 from nodes.postgres.catalog.vacuum import Vacuum
+from nodes.postgres.catalog.version_checks import VersionChecks
 from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection
 from nodes.postgres.client.temp_files import CACHE_DATABASE
 from nodes.sql import routines
@@ -66,6 +68,8 @@ TABLE_KINDS = (
 )
 
 MAX_REASON_CHARACTERS = 200
+MAX_DERIVED_BYTES = 4 << 20
+DERIVED_VALUE_BYTES = 4 << 10  # each value of `derived` counts as at least this much
 _SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # the classes of SQLSTATEs for which a script may be to blame
 _LACKS_LOCALE = re.compile(r"^(ICU is not supported|could not create locale|collation .* does not exist)")
 # A part's dependencies begin with its tables. This says how many these are; a foreign key also has the referenced one.
@@ -131,6 +135,8 @@ class EmbeddedDatabase:
         self._converter: EntryConverter | None = None  # for `entries`, once an old one is needed
         self._loaded: dict[str, LoadedEntry] = {}
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
+        self._derived = LruCache[Hashable, object](MAX_DERIVED_BYTES)
+        self.version_checks = VersionChecks(connection)
         self.objects = ObjectIndex(connection, lambda: self.entries)
         self.names = NameResolver(connection, self.entry_of)
         self.read_loaded()
@@ -183,6 +189,8 @@ class EmbeddedDatabase:
         self.entries = entries
         self.broken = {}
         self._converter = None
+        self._derived = LruCache(MAX_DERIVED_BYTES)
+        self.version_checks.drop_all()
         self.connection.store_database = entries.database.short_name
         self._sync_roles()
         if (listing := listing_sql(entries, self.roles)) != self._listing:
@@ -380,10 +388,11 @@ class EmbeddedDatabase:
 
     def referenced(self, identifiers: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these identifiers may refer to. If it reads the catalogs, that is
-        all of them.
+        all of them, and the database drops its `version_checks`. So call it outside a transaction.
         """
         named = self.named(identifiers)
         if self.reads_catalogs(identifiers, named):
+            self.version_checks.drop_all()
             # An entry with a `job_id` is still being filled by a schema change, and nothing else may see it.
             all_entries = [
                 entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind not in SHARED_KINDS
@@ -569,6 +578,17 @@ class EmbeddedDatabase:
             return
         self.connection.send("ROLLBACK")
         self.vacuum.after_rollback(filled)
+
+    def derived[T](self, key: Hashable, compute: Callable[[], T], size: int = 0) -> T:
+        """Returns what `compute` returns, and remembers that until the catalog changes. Nobody may change the value.
+
+        It must depend only on the catalog and on the `key`, which begins with the caller's own type or function. `size`
+        counts the bytes of a key that may be large.
+        """
+        if (value := self._derived.get(key)) is None:
+            value = compute()
+            self._derived.put(key, value, DERIVED_VALUE_BYTES + size)
+        return cast("T", value)
 
     def entry_of(self, id: str) -> TableDef | None:
         """Returns the entry for one of PostgreSQL's object ids, or None for a built-in or unknown object."""

@@ -127,6 +127,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
 
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
         """Passes the special kinds of requests to their own planners, and all others to PostgreSQL."""
+        database.version_checks.drop_all()
         if not self.request.statements:
             return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
         if self.request.statements == [CONVERT]:
@@ -504,6 +505,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         return with_database(evaluator, 0, self._convert, self.request.layer, self.request.context)
 
     def _convert(self, database: EmbeddedDatabase) -> GatherResult:
+        database.version_checks.drop_all()
         table_pass = self.table_pass
         source = self.table_pass.source
         current = database.entries.table(source.name)

@@ -34,9 +34,12 @@ from nodes.postgres.worker import with_database
 from nodes.sql import sequences
 from nodes.sql.gather.nested import NestedPlanner
 from nodes.sql.gather.planner import without_ddl
+from nodes.sql.plan import GatherPlan
 from nodes.sql.schema import EntryKind, SequenceState
 
 __all__ = ["CodeResult", "Discovery", "EvaluateCode", "ExecutionProfile"]
+
+STEADY_EXECUTIONS = 2  # after so many have found rows late, the next one is expected to
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -57,13 +60,21 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
         work = self.task.work
         discovery = replace(self.discovery, profile=None)
+        row_bytes = sum([len(piece) for packed in work.rows for piece in packed])
+        if discovery.first_bytes is None:
+            discovery.first_bytes = row_bytes
         if (profile := self.discovery.profile) is not None:
+            discovery.late_finds = profile.late_finds
             work = _expecting(database, work, profile)
             keys = immediate_keys(work.gathered.plan, discovery)
             discovery.exact_keys = profile.exact_keys & {reference.key.name for reference in keys}
         run = ExternalCodeRun(database, self.task) if self.is_external else CodeRun(database, work)
         whole_tables = {at for at, names in enumerate(self.task.files) if names}
-        return run.discover(discovery, self.is_external, whole_tables)
+        expects_more_rows = profile is not None and profile.late_finds >= STEADY_EXECUTIONS
+        outcome = run.discover(discovery, self.is_external, whole_tables, expects_more_rows)
+        if outcome.profile is not None and row_bytes > discovery.first_bytes:
+            outcome.profile = replace(outcome.profile, late_finds=discovery.late_finds + 1)
+        return outcome
 
 
 def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, profile: ExecutionProfile) -> EvaluateGathered:
@@ -73,15 +84,24 @@ def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, profile: Exec
     catalog = database.entries
     plan = work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *profile.written]
-    planner = NestedPlanner(plan, catalog, database.entry_of, database.names)
-    planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == EntryKind.TABLE])
+    key = _expecting, tuple([stored.table.name for stored in plan.tables]), tuple(names), plan.context
+    expected = database.derived(key, lambda: _writing_to(database, plan, names))
     drawn = [
         without_ddl(entry)
         for entry in map(catalog.table, profile.sequences)
         if entry and entry.kind == EntryKind.SEQUENCE
     ]
     drawn = [sequence for sequence in drawn if all(sequence.id != planned.id for planned, _ in plan.sequences)]
-    plan = replace(planner.plan, sequences=plan.sequences + [(sequence, -1) for sequence in drawn])
+    plan = replace(
+        plan,
+        tables=plan.tables + expected.tables[len(plan.tables) :],
+        written=expected.written,
+        references=expected.references,
+        shown_keys=expected.shown_keys,
+        scans=[],
+        rounds=[],
+        sequences=plan.sequences + [(sequence, -1) for sequence in drawn],
+    )
     tables = [stored.table for stored in plan.tables]
     used = [(entry.name, entry.id, entry.version) for entry in [*tables, *drawn]]
     gathered = replace(work.gathered, plan=plan, entries=list(dict.fromkeys(work.gathered.entries + used)))
@@ -89,3 +109,13 @@ def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, profile: Exec
     starts = [SequenceState(sequences.arbitrary_value(sequence, fraction), False) for sequence in drawn]
     own_rows = work.rows + [[] for _ in plan.tables[len(work.rows) :]]
     return replace(work, gathered=gathered, rows=own_rows, seq_states=work.seq_states + starts)
+
+
+def _writing_to(database: EmbeddedDatabase, plan: GatherPlan, names: list[str]) -> GatherPlan:
+    """Returns a plan without a text, which has the tables of this one, and writes those with these names."""
+    catalog = database.entries
+    planner = NestedPlanner(
+        GatherPlan("", [], plan.tables, context=plan.context), catalog, database.entry_of, database.names
+    )
+    planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == EntryKind.TABLE])
+    return planner.plan

@@ -25,6 +25,7 @@ class ExecutionProfile(msgspec.Struct, array_like=True, frozen=True):
     exact_keys: set[str]  # see `Discovery`
     draws: dict[int, int] = {}  # by sequence id, the values drawn per row of the statement; empty if code reads rows
     is_steady: bool = False  # the execution before had the same `draws`
+    late_finds: int = 0  # how many executions in a row have found rows after their first run
 
 
 class Discovery(msgspec.Struct, array_like=True):
@@ -57,6 +58,8 @@ class Discovery(msgspec.Struct, array_like=True):
     closed_lookups: dict[bytes, list[Lookup]] = {}  # see `NestedPlanner`; they are read if their hash is `known`
     has_previews: bool = False  # some rows are not locked yet, so the run asks again for those that conflict
     stops: int = 0  # the number of runs that have met a closed table or a sentinel
+    first_bytes: int | None = None  # of the packed rows that the first run has had
+    late_finds: int = 0  # of the profile with which the statement has begun
 
     def open_tables(self, plan: GatherPlan) -> set[str]:
         """Returns the names of the tables that are read whole, so that a guarded run may scan them."""

@@ -61,8 +61,13 @@ class NestedPrivileges:
             for info in self._statements[at]["permInfos"] or ()
             if self._database.entry_of(info["relid"])
         ]
+        if not wanted:
+            return {}
         query = f"SELECT * FROM txstore_denied({quote_literal(msgspec.json.encode(wanted).decode())})"
-        return {int(at): name for at, name in self._database.connection.rows(query)} if wanted else {}
+        rows = self._database.derived(
+            (NestedPrivileges, query), lambda: self._database.connection.rows(query), len(query)
+        )
+        return {int(at): name for at, name in rows}
 
     def _has_known_role(self, at: int) -> bool:
         """Returns whether the probes have told as which role the statement has run.

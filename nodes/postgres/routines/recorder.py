@@ -18,7 +18,7 @@ import re
 
 import msgspec
 
-from nodes.postgres.client.sandbox import PARSED, PLANNED, Sandbox, is_raised_by, relations_in, utility_of
+from nodes.postgres.client.sandbox import PARSED, PLANNED, Sandbox, is_raised_by, relations_in, user_frames, utility_of
 from nodes.postgres.planning.time_input import tried_types
 from nodes.postgres.routines.locking import TableLockRequest
 from nodes.sql.gather.nested import Execution
@@ -64,7 +64,8 @@ class Recorder(Sandbox):
     """A sandbox that lets code use tables, and records which rows it reads and writes.
 
     - `plans` maps each shape to the constants of its executions, or to None if it scans no table or needs whole ones.
-    - `versions` has the table's position and the text of each written row, or is None if they were too many.
+    - `versions` has the table's id and the text of each row that it writes to the `reported` tables, or is None if
+      they were too many.
     - `functions` has the ids of the functions that were called.
     - `physical` has the queries with system columns or TABLESAMPLE.
     - `inserts` has the parse trees with an INSERT, if the run `keeps_inserts`.
@@ -93,6 +94,7 @@ class Recorder(Sandbox):
         self.physical: set[str] = set()
         self.keeps_inserts = False
         self.inserts: set[str] = set()
+        self.reported: set[str] = set()  # the ids of these tables' entries; others may have kept their CHECKs too
         self.versions: list[tuple[str, str]] | None = []
         self.notices: list[dict[str, str]] = []
         self.refusal = ""  # the first feature that one of our functions has refused
@@ -177,19 +179,40 @@ class Recorder(Sandbox):
             self.stopped_write = self.stopped_write or (fields["message"], fields["more"])
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
-        elif fields["sqlstate"] == _VERSION and self.versions is not None:
-            if not self.versions:
-                self.readings_before_writes = len(self._clock_readings)
-            self.versions.append((fields.get("more", ""), fields.get("message", "")))
-            self._version_bytes += sum(map(len, self.versions[-1]))
-            if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:
-                self.versions = None
+        elif fields["sqlstate"] == _VERSION:
+            self._on_version(fields.get("more", ""), fields.get("message", ""))
         elif not fields["sqlstate"].startswith("TX") and self._notice_bytes < MAX_NOTICE_BYTES:
             self.notices.append({name: truncate_message(value) for name, value in fields.items()})
             self._notice_bytes += sum(map(len, self.notices[-1].values()))
             if self._notice_bytes >= MAX_NOTICE_BYTES:
                 message = "the statement's further notices are left out"
                 self.notices.append({"severity": "WARNING", "sqlstate": "01000", "message": message})
+
+    def _on_version(self, table: str, record: str) -> None:
+        if self.versions is None or table not in self.reported:
+            return
+        if not self.versions:
+            self.readings_before_writes = len(self._clock_readings)
+        self.versions.append((table, record))
+        self._version_bytes += len(record)
+        if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:
+            self.versions = None
+
+
+class PlanCacheWatcher(Sandbox):
+    """The sandbox between two runs, which begins with an empty cache of plans. It notes whether a nested statement that
+    is not ours `may_have_cached` its plan since, so that the next run would get no report of it.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.may_have_cached = False
+
+    def on_tree(self, title: str, tree: str, stack: str) -> str:
+        # The statements of a foreign key have no routine in their stack.
+        if stack and (user_frames(stack) or "PL/pgSQL function txstore_" not in stack):
+            self.may_have_cached = True
+        return super().on_tree(title, tree, stack)
 
 
 class EventRecorder(Sandbox):

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 import secrets
 import time
+from functools import cached_property
 
 import msgspec
 
 from nodes.postgres import loader
-from nodes.postgres.catalog.bodies import is_recorded
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
@@ -21,16 +21,17 @@ from nodes.postgres.planning.permission_checks import acting_roles
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
-from nodes.postgres.routines.recorder import EventRecorder, Recorder
+from nodes.postgres.routines.reach import load_reach
+from nodes.postgres.routines.recorder import EventRecorder, PlanCacheWatcher, Recorder
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder
-from nodes.postgres.routines.versions import check_sql
+from nodes.postgres.routines.versions import install_checks
 from nodes.postgres.session.context import enter_sql, leave_sql
 from nodes.sql import routines, sequences
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.plan import TriggerEvent
-from nodes.sql.schema import ROUTINES, ConstraintTiming, EntryKind, TableDef
+from nodes.sql.schema import ConstraintTiming, EntryKind, TableDef
 from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_ROW_BYTES
@@ -39,10 +40,7 @@ from txstore.protocol.quoting import quote_literal
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 # These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
-# This finds a call whose sequence or setting is not a plain constant, or that changes the search path.
-_COMPUTES_NAME = re.compile(
-    r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
-)
+_OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
 
 
@@ -51,13 +49,14 @@ class CodeRun(Evaluation):
 
     _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
 
-    def discover(self, discovery: Discovery, is_external: bool, whole: set[int]) -> CodeResult:
+    def discover(self, discovery: Discovery, is_external: bool, whole: set[int], expects_more_rows: bool) -> CodeResult:
         """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
-        the tables at the positions `whole`.
+        the tables at the positions `whole`. If it `expects_more_rows`, it does not compare the tables.
         """
         database = self._database
         plan = self._plan
         self._discovery = discovery
+        self._expects_more_rows = expects_more_rows
         self._replaces_time_input = True
         self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
@@ -76,7 +75,7 @@ class CodeRun(Evaluation):
         if self._locked_ids is not None and database.connection.is_open:
             dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
             dependencies.add(self._locked_ids, self._before, whole)
-            if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
+            if not self._reach.may_use_any_entry and not (plan := outcome.plan).sets_sequences:
                 written = [plan.tables[at].table.name for at in plan.written]
                 drawn = [sequence.name for sequence, count in plan.sequences if count]
                 outcome.profile = ExecutionProfile(written, drawn, discovery.exact_keys)
@@ -89,58 +88,46 @@ class CodeRun(Evaluation):
     # -- before the statement
 
     def _load(self, entries: list[TableDef]) -> None:
-        """Loads all entries that the code may use, and chooses the recorder.
-
-        It follows the names in the bodies of routines until it finds no more, because one routine's search path also
-        holds for those that it calls. Computed names and queries of the catalogs may need any entry.
-        """
+        """Loads all entries that the code may use, chooses the recorder, and has the written rows reported."""
         database = self._database
-        catalog = self._database.entries
-        names = {*self._discovery.exact_keys, *[event.trigger for event in self._discovery.events]}
-        own = [catalog.by_name[name] for name in {*names, *[planned for planned, _, _ in self._work.gathered.entries]}]
-        in_text = self._identifiers
-        words: set[str] = set()
-        while True:
-            reached = database.with_named([*own, *catalog.mentioned(in_text | words)])
-            self._code = [entry for entry in reached if entry.kind in ROUTINES]
-            earlier_words = words
-            words = set[str]().union(*[routines.names_in(routine.script) for routine in self._code])
-            if words == earlier_words:
-                break
-        may_run_ddl = (
-            self._discovery.is_block or "execute" in words or any(is_recorded(routine.script) for routine in self._code)
-        )
-        if may_run_ddl and not self._discovery.events and not self._work.is_dry_run:
+        discovery = self._discovery
+        plan = self._plan
+        names = {name for name, _, _ in self._work.gathered.entries}
+        names |= discovery.exact_keys | {event.trigger for event in discovery.events}
+        written = {plan.tables[at].table.name for at in plan.written}
+        self._reach = reach = load_reach(database, plan.sql, discovery.is_block, names, written)
+        self._code = reach.code
+        if any(map(database.needs_loading, entries)):
+            database.load(entries)
+        if reach.may_run_ddl and not discovery.events and not self._work.is_dry_run:
             database.is_changing = True
-            self._recorder = ReplayRecorder(database, self._discovery.is_replayed, self._is_large or any(self._rows))
+            self._recorder = ReplayRecorder(database, discovery.is_replayed, self._is_large or any(self._rows))
         # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
         # for queries of information_schema, which can then take seconds.
-        self._uses_indexes = self._is_large or (may_run_ddl and database.reads_catalogs(words | in_text, []))
-        self._uses_indexes |= self._discovery.is_bulk and self._discovery.needs_details
-        may_use_any = may_run_ddl or database.reads_catalogs(words, reached)
-        may_use_any = may_use_any or any(
-            map(_COMPUTES_NAME.search, [self._plan.sql, *[routine.script for routine in self._code]])
-        )
-        self._may_use_any_entry = may_use_any
-        # For a statement that names pg_catalog, `referenced` returns all entries.
-        usable = [*reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())]
-        database.load([*entries, *usable])
-        written = {self._plan.tables[at].table.name for at in self._plan.written}
-        has_own_code = not database.is_admin and (
-            self._discovery.is_block or withholding.has_own_code(database, reached, written)
-        )
-        self._discovery.is_guarded |= has_own_code
-        usable = usable if "execute" in words | in_text else reached
-        self._guard = withholding.Guard(database, usable, self._with_rows, has_own_code, bool(written))
-        database.refuse_broken(entry for entry in reached if entry.kind not in (EntryKind.INDEX, EntryKind.TRIGGER))
+        self._uses_indexes = self._is_large or (reach.may_run_ddl and reach.names_catalogs)
+        self._uses_indexes |= discovery.is_bulk and discovery.needs_details
+        discovery.is_guarded |= reach.has_own_code
+        self._guard = withholding.Guard(database, reach.usable, self._with_rows, reach.has_own_code, bool(written))
+        database.objects.by_id()  # it must not list what the code creates
+        database.refuse_broken(entry for entry in reach.entries if entry.kind not in _OPTIONAL_KINDS)
         self._refuse_broken_parts()
-        self._ids = {obj.name: id for id, obj in database.objects.by_id().items()}
+        self._added_checks: list[str] = []
+        if discovery.has_run_ddl or discovery.omits_details:
+            database.version_checks.drop_all()
+        else:
+            self._added_checks = install_checks(database, plan, self._may_read_catalogs())
+            self._recorder.reported = {str(plan.tables[at].table.id) for at in plan.written}
         self._deferred, self._immediate = self._constraint_triggers()
         indexes = [index for at in self._plan.written for index in self._plan.tables[at].indexes if not index.job_id]
         for index in indexes:
             timing = detail_of(index).timing
             if timing != ConstraintTiming.IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
                 self._immediate.append(self._ids[index.name])
+
+    @cached_property
+    def _ids(self) -> dict[str, str]:
+        """Returns PostgreSQL's ids of all loaded entries, by their names."""
+        return {obj.name: id for id, obj in self._database.objects.by_id().items()}
 
     def _constraint_triggers(self) -> tuple[list[str], list[str]]:
         """Returns the ids of the deferrable triggers that are deferred now, and those of the others."""
@@ -162,9 +149,7 @@ class CodeRun(Evaluation):
         return deferred, immediate
 
     def _begin_sql(self) -> str:
-        """Also adds the CHECKs that report the written rows."""
-        reported = () if self._discovery.has_run_ddl or self._discovery.omits_details else self._plan.written
-        return "; ".join([super()._begin_sql(), *[check_sql(self._plan, at) for at in reported]])
+        return "; ".join([super()._begin_sql(), *self._added_checks])
 
     def _session_sql(self) -> str:
         """Also queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
@@ -178,11 +163,10 @@ class CodeRun(Evaluation):
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
             script.append(f"CALL txstore_probe({id_array(probed)}, {discovery.lock_errors is not None})")
             self._database.vacuum.count_dead_entries(len(probed))
-        script.append("DISCARD PLANS")  # code that has run while the rows were loaded must pass its checks again
         return "; ".join([*script, super()._session_sql()])
 
     def _may_read_catalogs(self) -> bool:
-        return self._may_use_any_entry or super()._may_read_catalogs()
+        return self._reach.may_use_any_entry or super()._may_read_catalogs()
 
     def _texts(self) -> list[str]:
         return [*super()._texts(), *[routine.script for routine in self._code]]
@@ -190,7 +174,8 @@ class CodeRun(Evaluation):
     def _firing_sql(self) -> str:
         """Returns the statement that fires the queued events, in place of a client's text."""
         names = {f"txstore_{self._ids[event.trigger]}" for event in self._discovery.events}
-        query = f"SELECT connamespace::regnamespace, conname FROM pg_constraint WHERE conname = ANY({id_array(list(names))})"
+        listed = id_array(list(names))
+        query = f"SELECT connamespace::regnamespace, conname FROM pg_constraint WHERE conname = ANY({listed})"
         qualified = self._aside(query)
         return f"SET CONSTRAINTS {', '.join(map('.'.join, qualified))} IMMEDIATE"
 
@@ -230,13 +215,15 @@ class CodeRun(Evaluation):
         self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
-        connection.run("; ".join(["SAVEPOINT code", *script]))
+        if not isinstance(connection.sandbox, PlanCacheWatcher) or connection.sandbox.may_have_cached:
+            script.append("DISCARD PLANS")
+        connection.run(f"SAVEPOINT code; {_unreported(script)}")
         connection.sandbox = self._recorder
         started_at = time.monotonic()
         ending = "ROLLBACK TO code"  # this undoes the settings after an error
         try:
             result = super()._result(sql)
-            ending = "; ".join([f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)])
+            ending = _unreported([f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)])
         finally:
             connection.sandbox = Sandbox()
             self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
@@ -315,6 +302,7 @@ class CodeRun(Evaluation):
         except StoreError:  # a plan that stays cached could later run without being reported
             connection.close()
             raise
+        connection.sandbox = PlanCacheWatcher()
         if self._guard.closed_ids:
             self._aside(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)}); SELECT")
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
@@ -332,8 +320,11 @@ class CodeRun(Evaluation):
 
     def _cannot_count(self) -> bool:
         """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if
-        this run has used a sequence that its plan lacks. It is also so if a large run has drawn arbitrary values.
+        this run has used a sequence that its plan lacks. It is also so if a large run has drawn arbitrary values, and
+        most likely if it `expects_more_rows`.
         """
+        if self._expects_more_rows and not self._guard.has_withheld_rows:  # a preview would need the changes
+            return True
         plan = self._plan
         drawn = self._discovery.drawn
         used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
@@ -360,7 +351,9 @@ class CodeRun(Evaluation):
     def _acting_roles(self) -> set[int]:
         database = self._database
         ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
-        used = database.with_named([*self._code, *filter(None, map(database.entry_of, ids))])
+        direct = [*self._code, *filter(None, map(database.entry_of, ids))]
+        key = acting_roles, frozenset([entry.name for entry in direct]), database.context
+        used = database.derived(key, lambda: database.with_named(direct))
         deferring = [database.roles.by_name.get(event.role) for event in self._discovery.events]
         return acting_roles(database, self._plan, used, [role.id for role in deferring if role])
 
@@ -395,9 +388,10 @@ class CodeRun(Evaluation):
         discovery = self._discovery
         is_counted = versions is not None and not discovery.omits_details and not discovery.has_run_ddl
         for at in self._plan.written:
-            count = [table for table, _ in versions or ()].count(str(at))
-            filled[self._plan.tables[at].table.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
-        self._database.vacuum.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
+            written = self._plan.tables[at].table
+            count = [table for table, _ in versions or ()].count(str(written.id))
+            filled[written.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
+        self._database.vacuum.count_dead_entries(10 * self._recorder.changes_schema)
         if self._recorder.changes_schema:
             self._database.forget_types()
         super()._roll_back(filled)
@@ -405,3 +399,8 @@ class CodeRun(Evaluation):
 
 class ExternalCodeRun(CodeRun, ExternalEvaluation):
     """A run whose rows and changes are in temporary files."""
+
+
+def _unreported(script: list[str]) -> str:
+    """Joins statements that run no code, such as SET, so that PostgreSQL does not report each of them."""
+    return "; ".join(["SET LOCAL debug_print_parse = off", *script, "SET LOCAL debug_print_parse = on"])

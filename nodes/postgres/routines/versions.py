@@ -6,23 +6,54 @@ Such a row is a *version*. A CHECK reports it, because a CHECK sees each row bef
 from __future__ import annotations
 
 import re
-from typing import cast
+from typing import NamedTuple, cast
 
 from nodes.postgres import loader
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.version_checks import add_sql
 from nodes.postgres.client.connection import Result
+from nodes.sql import routines
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.plan import GatherPlan
 
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')  # in the text of a record
 
 
-def check_sql(plan: GatherPlan, at: int) -> str:
-    """Returns the statement that adds the CHECK to the table at this position."""
-    report = f"txstore_version({at}, ROW({', '.join(_reported_items(plan, at))}))"
-    check = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
-    table = plan.tables[at].table
-    # PostgreSQL runs CHECKs in the order of their names, so "~" comes after the usual ones.
-    return loader.as_table(table, f'ALTER TABLE {table.sql_name} ADD CONSTRAINT "~" CHECK ({check}) NOT VALID')
+class _Check(NamedTuple):
+    condition: str
+    may_stay: bool
+
+
+def install_checks(database: EmbeddedDatabase, plan: GatherPlan, may_read_catalogs: bool) -> list[str]:
+    """Gives the written tables their CHECKs, where these can stay for later runs. Returns the statements that add the
+    others within the run's transaction.
+    """
+    tables = [plan.tables[at].table for at in plan.written]
+    entries = [entry for at in plan.written for entry in (plan.tables[at].table, *plan.tables[at].indexes)]
+    key = install_checks, *[(entry.id, entry.version) for entry in entries]
+    checks = database.derived(key, lambda: [_check_of(database, plan, at) for at in plan.written])
+    if may_read_catalogs:
+        database.version_checks.drop_all()
+    kept = dict[str, str]()
+    script = []
+    for table, check in zip(tables, checks, strict=True):
+        if check.may_stay and not may_read_catalogs:
+            kept[table.sql_name] = check.condition
+        else:
+            script.append(loader.as_table(table, add_sql(table.sql_name, check.condition)))
+    database.version_checks.keep(kept)
+    database.vacuum.count_dead_entries(len(script))
+    return script
+
+
+def _check_of(database: EmbeddedDatabase, plan: GatherPlan, at: int) -> _Check:
+    stored = plan.tables[at]
+    report = f"txstore_version({stored.table.id}, ROW({', '.join(_reported_items(plan, at))}))"
+    condition = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
+    # The condition computes the keys of all indexes. No other task may get one that is unfinished, or may call code.
+    calls_code = routines.has_index_with_code(database.entries, stored.table)
+    has_special_index = calls_code or any(index.job_id for index in stored.indexes)
+    return _Check(condition, may_stay=not (has_special_index or stored.table.is_materialized_view))
 
 
 def parse_versions(plan: GatherPlan, at: int, reported: list[tuple[str, str]]) -> list[loader.FetchedRow]:
@@ -30,7 +61,7 @@ def parse_versions(plan: GatherPlan, at: int, reported: list[tuple[str, str]]) -
     or a LookupError if one is unreadable.
     """
     stored = plan.tables[at]
-    records = [record for table, record in reported if table == str(at)]
+    records = [record for table, record in reported if table == str(stored.table.id)]
     result = cast("Result", _Records(records, len(_reported_items(plan, at))))
     versions = loader.parse_rows(result, stored.table, stored.indexes, set())
     if stored.table.has_hidden_key:

@@ -88,8 +88,9 @@ CREATE PROCEDURE pg_catalog.txstore_unmute() SECURITY DEFINER LANGUAGE plpgsql
 END $$;
 
 -- The next two functions report to routines/recorder.py. This one gets each row that a statement tries to write.
-CREATE FUNCTION pg_catalog.txstore_version(target int, fields record) RETURNS bool STABLE LANGUAGE plpgsql
-    SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS $$ BEGIN
+CREATE FUNCTION pg_catalog.txstore_version(target int8, fields record) RETURNS bool STABLE LANGUAGE plpgsql
+    SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres'
+    SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX002' USING MESSAGE = fields, DETAIL = target;
     RETURN true;
 END $$;
@@ -98,6 +99,16 @@ CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger STABLE LANGUAGE plpgs
     RAISE LOG SQLSTATE 'TX004' USING MESSAGE = to_json(ARRAY[
         (SELECT oid::text FROM pg_trigger WHERE tgrelid = TG_RELID AND tgname = TG_NAME), current_user::text, OLD::text, NEW::text]);
     RETURN NULL;
+END $$;
+
+-- Drops the CHECKs that call txstore_version (catalog/version_checks.py).
+CREATE PROCEDURE pg_catalog.txstore_drop_version_checks() LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE target regclass; BEGIN
+    FOR target IN SELECT conrelid FROM pg_constraint WHERE conname = '~' AND conrelid <> 0
+        AND conbin::text ~ format(':funcid %s ', 'txstore_version'::regproc::oid)
+    LOOP
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT "~"', target);
+    END LOOP;
 END $$;
 
 -- Lets COPY fill these generated columns with their stored values, or ends that. An idle field keeps their kind meanwhile.

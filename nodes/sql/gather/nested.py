@@ -115,7 +115,8 @@ class NestedPlanner(GatherPlanner):
                     operations.add(CmdType.CMD_UPDATE)
                 self.has_upserts |= node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE
                 self._assigned |= {(self._table_index(table), column) for column in assigned_columns(table, node)}
-        self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
+        if not self.operations.keys() <= set(self.plan.written):
+            self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
 
     def may_mend(self, key: ForeignKeyRef) -> bool:
         """Returns whether one write of the run may have violated the foreign key, and a later one mended that.
