@@ -307,6 +307,8 @@ class TopN(msgspec.Struct, array_like=True):
 
     It `is_shared` if other scans read the same table. The scan then sees their rows too, whose results must not count
     (`count_own_results`). `shown_key` has the positions of its primary key in the result, or is [].
+    If it `is_counted`, the LIMIT is in a subquery, and the statement's only value is the number of its rows, or
+    whether it has any.
     """
 
     scan: int
@@ -317,6 +319,7 @@ class TopN(msgspec.Struct, array_like=True):
     offset_start: int = -1
     is_shared: bool = False
     shown_key: list[int] = []
+    is_counted: bool = False
 
     @property
     def may_skip(self) -> bool:

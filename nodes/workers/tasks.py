@@ -48,6 +48,7 @@ from nodes.sql.gather.match_plans import PlanMatches
 from nodes.sql.gather.pages import NextRows
 from nodes.sql.gather.steps import (
     ComputeValues,
+    CountOwnResults,
     EstimateScans,
     IndexLookup,
     InsertRows,
@@ -141,7 +142,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
         | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics
-        | BuildTokenQueries | LimitCandidates
+        | BuildTokenQueries | LimitCandidates | CountOwnResults
     )  # fmt: skip
 
 

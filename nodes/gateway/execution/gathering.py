@@ -33,7 +33,7 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues
 from nodes.sql.text import identifiers_in
-from txstore.errors import StoreError, TooLarge
+from txstore.errors import BadRequest, StoreError, TooLarge
 from txstore.protocol.effects import compacted
 
 PAGE_ROWS = 500  # on each shard, for a write that runs page by page
@@ -161,12 +161,18 @@ class Gathering:
                 if first_rows is not None:
                     first_rows.limit *= retry.growth
                 continue
+            except BadRequest:
+                if top_n is None or first_rows is None or not (top_n.is_shared and scans[top_n.scan].is_truncated):
+                    raise
+                first_rows.grow(None, False)  # the cause may be another scan's row, whose partners are missing
+                continue
             await execution.write(outcome)
-            if top_n is None or first_rows is None or not scans[top_n.scan].is_truncated:
+            if top_n is None or first_rows is None or not scans[top_n.scan].is_truncated or outcome.locked:
                 break
-            if outcome.row_count >= first_rows.wanted or outcome.locked:
+            row_count = await self._reader.count_own_results(top_n, scans, outcome)
+            if row_count is not None and row_count >= first_rows.wanted:
                 break
-            first_rows.grow(outcome.row_count, scans[top_n.scan].is_skipping)
+            first_rows.grow(row_count, scans[top_n.scan].is_skipping)
         if execution.bound.is_explained:
             return await self._evaluation(scans, WHOLE, explains=True).run(first_rows)
         return outcome

@@ -111,7 +111,7 @@ class ResultPage:
         read.stored = read.stored if self._may_use_index else IndexedTable(self._table)
         read.shards = self._shards
         if self._is_smallest:  # later scans need the columns by which they are joined
-            sources = [equal.source for scan in self._execution.plan.scans for equal in scan.equal if equal.source]
+            sources = [source for scan in self._execution.plan.scans for source in scan.sources]
             read.projection = (
                 *(sort_key.column for sort_key in read.order),
                 *(column for source_scan, column in sources if source_scan == self._stream.scan),

@@ -17,18 +17,21 @@ from nodes.core.limits import is_overflow
 from nodes.gateway.execution.candidates import CandidateFinder
 from nodes.gateway.execution.match_reads import first_matches
 from nodes.gateway.execution.row_set import MAX_GATHERED_BYTES, MAX_IN_MEMORY_BYTES, GatheredRows
-from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, TablePages, TableScan, too_many_rows
+from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, RowBatch, TablePages, TableScan, too_many_rows
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.union_searches import with_unions
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather import scan_order
-from nodes.sql.gather.ordered_ranges import FirstRows
+from nodes.sql.gather.ordered_ranges import FirstRows, Window
 from nodes.sql.gather.planner import searches_index
 from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
-from nodes.sql.gather.steps import EstimateScans, PlanRead
+from nodes.sql.gather.steps import CountOwnResults, EstimateScans, PlanRead, TakeTopN
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan, TopN
 from txstore.errors import TooLarge
+
+INCOMPLETE_MARGIN = 2  # `_cut` keeps this many times the rows of a LIMIT, if a filter or a join may still discard some
+MIN_CUT_RATIO = 4  # it cuts only this many times those rows, because it risks another try
 
 Limits = dict[int, Callable[[PlanRead], None]]
 """Maps the number of a scan to the function that limits its read to the first rows, or to those of one page."""
@@ -58,6 +61,7 @@ class ScanReader:
         self._reads = execution.reads
         self._candidates = CandidateFinder(execution.reads, execution.gathered, execution.catalog_ts)
         self._order: list[int] = []  # of the scans whose reads have begun
+        self._uncut: Fetched | None = None  # all rows of the scan of a LIMIT, if `_cut` has kept only the first ones
 
     # -- into memory
 
@@ -78,7 +82,9 @@ class ScanReader:
             self._order += [number for number in numbers if number not in self._order]
             plans = [await self._reads.compute(read) for read in planned.values()]
             all_fetched = await self._reads.fetch(plans, may_scan=has_union or not execution.bound.fragments)
-            by_scan.update(zip(numbers, all_fetched, strict=True))
+            for number, fetched in zip(numbers, all_fetched, strict=True):
+                read = planned[number]
+                by_scan[number] = await self._cut(number, read, fetched) if read.tries == 1 else fetched
             # It allows twice the bytes here, because rows that several scans have found reach PostgreSQL only once.
             if sum([fetched.size for fetched in by_scan.values()]) > 2 * MAX_GATHERED_BYTES:
                 raise too_many_rows([read_plan.table for read_plan in plans])
@@ -92,8 +98,42 @@ class ScanReader:
         limited = top_n.scan
         # The scans before the limited one do not depend on it. But SKIP LOCKED reads no snapshot.
         earlier = {} if plan.skip_locked_scans else dict(takewhile(lambda item: item[0] != limited, last_try.items()))
+        if last_try and self._uncut is not None:
+            earlier[limited] = self._uncut
         limits: Limits = {limited: partial(_limit_to_first, top_n, first_rows)}
         return await self.gather(earlier, limits, -1 if last_try else limited)
+
+    async def _cut(self, number: int, read: PlanRead, fetched: Fetched) -> Fetched:
+        """Keeps only the first rows for the first try of a LIMIT, if no index has given the order, and so the scan has
+        found far more. The later scans then get fewer keys.
+        """
+        plan = self._execution.plan
+        limit = read.limit * (1 if read.scan.is_complete else INCOMPLETE_MARGIN)
+        is_large = 0 < MIN_CUT_RATIO * limit < sum([batch.row_count for batch in fetched.batches])
+        if not (is_large and read.order) or fetched.is_truncated or fetched.is_skipping or plan.skip_locked_scans:
+            return fetched
+        if not any(source == number for scan in plan.scans for source, _ in scan.sources):
+            return fetched
+        self._uncut = fetched
+        window = Window(read.order, read.is_full_order, limit)
+        packed, _, is_truncated = await self._reads.compute(
+            TakeTopN(read.stored.table, [("", fetched.packed)], window, has_all_rows=True)
+        )
+        return Fetched([RowBatch("", limit, packed, None)], is_truncated)
+
+    async def count_own_results(self, top_n: TopN, by_scan: dict[int, Fetched], outcome: GatherResult) -> int | None:
+        """Works like `ordered_ranges.count_own_results` for any LIMIT."""
+        if not (top_n.is_shared or top_n.is_counted) or not outcome.row_count:
+            return outcome.row_count
+        plan = self._execution.plan
+        table = plan.scans[top_n.scan].table
+        numbers = [number for number in by_scan if number != top_n.scan and plan.scans[number].table == table]
+        others = [piece for number in numbers for piece in by_scan[number].packed]
+        own = by_scan[top_n.scan].packed if top_n.is_shared else []
+        count: int | None = await self._reads.compute(
+            CountOwnResults(plan.tables[table].table, top_n, own, others, bytes(outcome.result))
+        )
+        return count
 
     async def gather_page(self, pages: TablePages) -> dict[int, Fetched]:
         """Works like `gather` for the next of the `pages` of a write."""
@@ -126,8 +166,7 @@ class ScanReader:
         execution = self._execution
         plan = execution.plan
         scan = plan.scans[number]
-        # The `source` of an equality is the number of another scan, and a column of its rows.
-        joined = [equal.source[0] for equal in scan.equal if equal.source is not None and equal.source[0] in by_scan]
+        joined = [source for source, _ in scan.sources if source in by_scan]
         sources = {source: (plan.tables[plan.scans[source].table].table, by_scan[source].packed) for source in joined}
         context = context_of(execution.context, scan, self._reads.searches is not None)
         locate = PlanRead(context, plan.tables[scan.table], scan, execution.gathered.values, plan.parameters, sources)

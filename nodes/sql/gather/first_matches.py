@@ -78,7 +78,7 @@ class _Finder:
         table = plan.scans[number].table
         has_ties = not {key.column for key in order} >= set(plan.tables[table].table.primary_key)
         is_shared = table in plan.written or sum([scan.table == table for scan in plan.scans]) > 1
-        is_joined = any(equal.source and equal.source[0] == number for scan in plan.scans for equal in scan.equal)
+        is_joined = any(source == number for scan in plan.scans for source, _ in scan.sources)
         has_pages = plan.paged_scan >= 0 or plan.stream is not None
         if len(sorts) < 2 and not (has_ties and (has_pages or (is_shared and is_joined))):
             self._add(number, None, order, limit, is_full_order)

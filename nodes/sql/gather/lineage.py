@@ -135,6 +135,18 @@ class Lineage:
             ]
         return origins or [None]
 
+    def first_shown(self, node: Node, expression: Node) -> tuple[Node, int] | None:
+        """Follows a variable of `node` down to the scan of a table, a list or a function. Returns that node and the
+        position of the column, or None unless the expression is one such column.
+        """
+        variable = strip_relabel(expression)
+        if variable[""] != "VAR" or (position := int(variable["varattno"]) - 1) < 0:
+            return None
+        if node[""] not in _PASS_THROUGH:
+            return node, position
+        below = self._inputs_of(node, variable)
+        return self.first_shown(below[0], below[0]["targetlist"][position]["expr"]) if len(below) == 1 else None
+
     def restrictable(self, node: Node, expression: Node, may_cast: bool = True) -> list[ColumnSource]:
         """Returns those `origins` whose scans an equality of the expression may restrict."""
         return [origin for origin in self.origins(node, expression, may_cast) if origin and origin.may_restrict]

@@ -23,7 +23,7 @@ import msgspec
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.costs import Choice
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import GatherPlan, GatherStatement, SortKey
+from nodes.sql.plan import GatherPlan, GatherStatement, SortKey, TopN
 from nodes.sql.schema import SHARD_SLOTS, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types
@@ -126,6 +126,15 @@ def merge(table: TableDef, window: Window, answers: Sequence[tuple[str, list[Row
     return Merged(ordered[start:end], skipped + start, is_truncated)
 
 
+def first_with_ties(table: TableDef, window: Window, all_rows: list[Row]) -> Merged:
+    """Works like `merge` for a reader that has all rows. Unless the order is full, it goes on to the end of a tie."""
+    ordered, value_of = _sorted(table, window.order, all_rows)
+    end = window.limit
+    while not window.is_full_order and end < len(ordered) and value_of(ordered[end]) == value_of(ordered[end - 1]):
+        end += 1
+    return Merged(ordered[:end], 0, end < len(ordered))
+
+
 def _start_of_tie(ordered: list[Row], value_of: Callable[[Row], Any], position: int) -> int:
     """Returns the position of the first row that has the same values as the one at `position`."""
     values = value_of(ordered[position])
@@ -186,12 +195,15 @@ class FirstRows:
         self.limit = wanted + offset + (not top_n.is_full_order or bool(plan.skip_locked_scans))
         self.skippable = offset if top_n.may_skip else 0
 
-    def grow(self, row_count: int, is_skipping: bool) -> None:
-        """Prepares the next try, after one whose result had only `row_count` rows.
+    def grow(self, row_count: int | None, is_skipping: bool) -> None:
+        """Prepares the next try, after one whose result had only `row_count` rows. If that is None, it reads all rows.
 
         It `is_skipping` if each row gives one result, so that the rows before the OFFSET were enough.
         """
         self.tries += 1
+        if row_count is None:
+            self.limit = 0
+            return
         fixed = self.skippable if is_skipping else 0
         factor = float(LIMIT_GROWTH)
         if self.offset > fixed and not row_count:  # nothing tells how many rows the OFFSET has taken
@@ -199,6 +211,21 @@ class FirstRows:
         elif row_count:
             factor = min(factor, 1.5 * (self.wanted + self.offset - fixed) / (row_count + self.offset - fixed))
         self.limit = fixed + ceil((self.limit - fixed) * max(factor, 2.0))
+
+
+def count_own_results(table: TableDef, top_n: TopN, own: list[Row], others: list[Row], result: list[Row]) -> int | None:
+    """Returns how many rows of the `result` come from the `own` rows of a shared scan, or None if that is not known.
+
+    The `others` are the rows that the other scans of the table have found. They come after the own ones in the order,
+    but rows in between may be missing, and so may their partners in a join. So their results may be wrong.
+    """
+    keys = {rows.key_of(table, row) for row in own}
+    if all(rows.key_of(table, row) in keys for row in others):
+        return len(result)
+    if not top_n.shown_key:
+        return None
+    texts = {tuple(map(str, key)) for key in keys}  # a result may have the text of a number
+    return sum([tuple([str(row[position]) for position in top_n.shown_key]) in texts for row in result])
 
 
 def after_skipping(gathered: GatherStatement, skipped: int) -> GatherStatement:

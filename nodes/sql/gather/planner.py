@@ -19,12 +19,14 @@ from nodes.sql import tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import access_paths, indexes
 from nodes.sql.gather.first_matches import add_first_matches
+from nodes.sql.gather.joined_ranges import add_joined_ranges
 from nodes.sql.gather.row_filters import shape_of
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.self_joins import cover_self_joins
 from nodes.sql.gather.token_conditions import ExpressionSource, add_searches
 from nodes.sql.gather.transitivity import add_implied_equalities
 from nodes.sql.gather.unions import add_unions
+from nodes.sql.gather.value_lists import add_value_lists
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TopN
 from nodes.sql.privileges import ROLES_ENTRY, Roles
@@ -83,11 +85,13 @@ class GatherPlanner:
         row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != LockClauseStrength.LCS_NONE]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
         if not plan.skip_locked_scans:
+            add_value_lists(collector)
             add_unions(plan, collector)
             if source is not None:
                 add_searches(plan, collector.lineage, source)
             if not any(scan.tokens for scan in plan.scans):  # a covered scan would lose them
                 cover_self_joins(plan, collector)
+            add_joined_ranges(plan, collector)
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
             for number, scan in enumerate(plan.scans):
@@ -96,28 +100,47 @@ class GatherPlanner:
             plan.top_n = collector.top_n_skip_locked(nodes)
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
-            top_n = collector.top_n(statement["planTree"])
-            if top_n is not None and not top_n.order:
-                drivers = collector.drivers(statement["planTree"]["lefttree"])
-                top_n.scan = _first_with_many_rows(plan, collector.covered, drivers)
-            plan.top_n = top_n
-            if top_n is not None:
-                if _is_filtered_by_join(plan, top_n):  # it then reads some more rows than the LIMIT at once
-                    plan.scans[top_n.scan].is_complete = False
-                # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
-                if not (plan.has_effects or plan.sequences or self.locked):
-                    collector.locate_offset(top_n, plan.sql)
+            self._add_top_n(collector, statement["planTree"], may_share=False)
             plan.stream = collector.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
-            plan.paged_scan = self._paged(writes[0], collector.drivers(writes[0]["lefttree"]))
+            plan.paged_scan = self._paged(writes[0], collector.unshared(collector.drivers(writes[0]["lefttree"])))
             # Without any condition for the shards, the gateway would fetch the whole table.
             if plan.scans and not plan.scans[0].conjuncts:
                 collector.add_whole_filter(writes[0]["lefttree"])
         if not plan.skip_locked_scans:
             add_first_matches(plan, collector)
+            if plan.top_n is None and not writes and self._only_reads():
+                counted = collector.counted_limit()
+                self._add_top_n(collector, counted or statement["planTree"], may_share=counted is None)
             add_implied_equalities(plan, collector.lineage, nodes)
         plan.rounds = rounds_of(plan, collector.covered)
         self._add_projections(statement["permInfos"] or [])
+
+    def _add_top_n(self, collector: ScanCollector, top: Node, may_share: bool) -> None:
+        """Sets the plan's `top_n`, if the first rows of a scan may be enough. It works like `collector.top_n`."""
+        plan = self.plan
+        if (top_n := collector.top_n(top, may_share)) is None:
+            return
+        if not top_n.order:
+            drivers = collector.drivers(top["lefttree"])
+            drivers = drivers if may_share else collector.unshared(drivers)
+            top_n.scan = _first_with_many_rows(plan, collector.covered, drivers)
+        if plan.scans[top_n.scan].first_matches is not None or plan.scans[top_n.scan].first_by is not None:
+            return
+        plan.top_n = top_n
+        top_n.is_shared = may_share
+        top_n.is_counted = top is not collector.statement["planTree"]
+        if _is_filtered_by_join(plan, top_n):  # it then reads some more rows than the LIMIT at once
+            plan.scans[top_n.scan].is_complete = False
+        if top_n.is_shared:
+            collector.locate_key(top_n)
+        # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
+        elif self._only_reads() and not top_n.is_counted:
+            collector.locate_offset(top_n, plan.sql)
+
+    def _only_reads(self) -> bool:
+        """Returns whether a SELECT has no effects, uses no sequence, and locks no rows."""
+        return not (self.plan.has_effects or self.plan.sequences or self.locked)
 
     def _add_projections(self, permissions: list[Node]) -> None:
         """Records the columns that the statement uses, for the tables that it only reads.
@@ -404,11 +427,7 @@ def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
     rounds = []
     ranks = {number: _rank(plan, number) for number in pending}
     while pending:
-        linked = [
-            number
-            for number in pending
-            if any(equal.source and equal.source[0] in scheduled for equal in plan.scans[number].equal)
-        ]
+        linked = [number for number in pending if any(source in scheduled for source, _ in plan.scans[number].sources)]
         ready = (
             [number for number in pending if ranks[number] == _Rank.FEW_ROWS]
             or linked

@@ -70,6 +70,14 @@ class RowFilter:
             [] if self.is_complete else [""]
         )
 
+    def add_range(self, compared: str, operator: str, value: Value) -> None:
+        """Adds a range, together with the conjunct that states it."""
+        self.params = [*self.params, value]
+        conjunct = f"({compared} {operator} ?{len(self.params)})"
+        self.conjuncts = [*self.conjuncts, conjunct]
+        self.restated = [*self.restated, conjunct]
+        self.ranges = [*self.ranges, (compared, operator, value)]
+
     def max_bytes(self, shards: ShardMap) -> int:
         """Returns how many bytes of rows one shard may return.
 

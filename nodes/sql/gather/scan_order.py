@@ -73,14 +73,18 @@ def cost_of(stored: IndexedTable, row_filter: RowFilter, statistics: TableStatis
     """Returns the cost of reading a scan now and of sending its rows, or None without statistics."""
     if row_filter.is_empty:
         return 0.0
-    if not costs.is_known(statistics):
+    if costs.is_known(statistics):
+        choice = costs.choose(stored, row_filter, statistics)[0]
+        cost = choice.cost + costs.LOOKUP_COST * choice.matches
+    elif statistics.generation and not statistics.rows:  # the sample of an empty table has no values
+        cost = costs.SCAN_COST
+    else:
         return None
-    choice = costs.choose(stored, row_filter, statistics)[0]
-    cost = choice.cost + costs.LOOKUP_COST * choice.matches
     if row_filter.is_page:  # each page reads the scans before it again
         return min(cost, costs.SCAN_COST + costs.ENTRY_COST * row_filter.limit * shard_count)
     is_whole = not (row_filter.equal or row_filter.ranges or row_filter.other_conditions or row_filter.limit)
-    return cost + (UNFILTERED_COST if is_whole else 0)
+    # If the first rows of a LIMIT were not enough, an unfiltered partner may well be what has discarded them.
+    return cost + (UNFILTERED_COST if is_whole or row_filter.tries > 1 else 0)
 
 
 def has_choice(plan: GatherPlan, scan: Scan) -> bool:
@@ -91,7 +95,7 @@ def has_choice(plan: GatherPlan, scan: Scan) -> bool:
 
 
 def _sources(scan: Scan) -> set[int]:
-    return {equal.source[0] for equal in scan.equal if equal.source is not None}
+    return {source for source, _ in scan.sources}
 
 
 def _reachable(start: int, sources: dict[int, list[int]]) -> list[int]:

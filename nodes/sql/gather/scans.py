@@ -13,7 +13,7 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 6. A subquery whose columns have effects, such as `nextval`, computes them for all its rows. So no join, min, max or
    sort above it restricts it.
 
-Further rules are in unions.py, first_matches.py, self_joins.py and transitivity.py.
+Further rules are in unions.py, first_matches.py, self_joins.py, transitivity.py, value_lists.py and joined_ranges.py.
 
 For example, `orders JOIN lines ON lines.order_id = orders.id WHERE orders.id = $1` has two scans. Rule 1 restricts that
 of `orders` to the id $1, and rule 2 that of `lines` to the ids of the gathered orders. planner.py decides which scan is
@@ -60,8 +60,10 @@ from txstore.errors import NotSupported
 
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _SORTED = "1"  # PostgreSQL's AGG_SORTED: an AGG node keeps the order of its input
-_COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _SORTED_TYPES = (*types.STORED_AS_INTEGERS, *types.TEXTS, NUMERIC)  # their min and max may take the first row
+_ONE: Node = {"": "CONST", "consttype": "20", "datum": (1).to_bytes(8, "little")}  # 20 is the id of BIGINT
+_LIMIT_ONE: Node = {"": "LIMIT", "limitCount": _ONE, "limitOffset": None, "limitOption": None, "targetlist": None}
 _LAST_OFFSET = re.compile(r"\bOFFSET\s+([0-9]+)[\s;]*\Z", re.IGNORECASE)
 # These are the ids of the type TEXT and of its operator `=`.
 _TEXT = "25"
@@ -201,6 +203,11 @@ class ScanCollector:
                 scan.is_complete = False
             elif len(scan.equal) + len(scan.ranges) > bound_count:
                 scan.restated.append(scan.conjuncts[-1])
+            elif part[""] == "ROWCOMPAREEXPR":  # `(a, b) > (x, y)` implies `a >= x`
+                operator = self.names.operator(str(tree.numbers(part["opnos"])[0]))
+                _add_range(
+                    scan, scope.translate(part["largs"][0]), f"{operator[0]}=", scope.translate(part["rargs"][0])
+                )
 
     def _add_parameter(
         self, scan: Scan, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]
@@ -413,11 +420,15 @@ class ScanCollector:
                     return top_n
         return None
 
-    def top_n(self, top: Node) -> TopN | None:
-        """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`, or None if they cannot."""
+    def top_n(self, top: Node, may_share: bool = False) -> TopN | None:
+        """Returns how the first rows of one scan can answer the `ORDER BY … LIMIT` of `top`, or None if they cannot.
+
+        If it `may_share`, other scans may read the same table (see `TopN.is_shared`).
+        """
         if (limit := self.limit_of(top)) is None:
             return None
         scans, order, is_full_order = self._ordered_scans(top["lefttree"], top, with_groups=True)
+        scans = scans if may_share else self.unshared(scans)
         if not scans:
             return None
         # The keys after the primary key only sort the results of one row.
@@ -427,6 +438,28 @@ class ScanCollector:
             if not unsorted:
                 return TopN(scans[0], order[:count], True, limit)
         return TopN(scans[0], order, is_full_order, limit)
+
+    def counted_limit(self) -> Node | None:
+        """Returns the LIMIT node whose rows the statement's only value counts, or None if it is no such statement.
+
+        That is `SELECT count(*) FROM (… LIMIT n)`, or `SELECT EXISTS (…)`, for which it makes a node of `LIMIT 1`.
+        """
+        top = self.statement["planTree"]
+        if len(top["targetlist"] or ()) != 1 or top["qual"] or top.get("resconstantqual"):
+            return None
+        shown = top["targetlist"][0]["expr"]
+        below: Node = top["lefttree"]
+        if top[""] == "AGG" and top["numCols"] == "0" and not top["groupingSets"]:
+            is_count = shown.get("aggstar") == "true" and self.names.function(shown["aggfnoid"]) == "count"
+            below = below["subplan"] if below[""] == "SUBQUERYSCAN" and not below["qual"] else below
+            return below if is_count and not shown["aggfilter"] and below[""] == "LIMIT" else None
+        if top[""] != "RESULT" or below or shown.get("paramkind") != ParamKind.PARAM_EXEC:
+            return None
+        for initial in top["initPlan"] or ():
+            is_shown = tree.numbers(initial["setParam"]) == [int(shown["paramid"])]
+            if is_shown and initial["subLinkType"] == SubLinkType.EXISTS_SUBLINK:
+                return _LIMIT_ONE | {"lefttree": self.lineage.plan_of(initial)}
+        return None
 
     def limit_of(self, top: Node) -> ShardSql | None:
         """Returns the SQL of the LIMIT and the OFFSET of a node, or None unless it takes a known number of rows."""
@@ -460,6 +493,18 @@ class ScanCollector:
         if written is not None and int(written[1]) == offset.constant != 0:
             top_n.offset_start = written.start(1)
 
+    def locate_key(self, top_n: TopN) -> None:
+        """Notes which columns of the result show the primary key of a scan's rows (see `TopN.shown_key`)."""
+        top = self.statement["planTree"]
+        table = self.lineage.tables[top_n.scan]
+        has_ties = top_n.is_full_order and not {key.column for key in top_n.order}.issuperset(table.primary_key)
+        if has_ties and top["limitOffset"]:  # the OFFSET could hide another scan's row among the ties
+            return
+        shown = [self.lineage.origin(top, target["expr"]) for target in top["targetlist"] or () if _is_shown(target)]
+        positions = {origin.column: at for at, origin in enumerate(shown) if origin and origin.scan == top_n.scan}
+        if all(key in positions and table.columns[key].type in expressions.LISTED_TYPES for key in table.primary_key):
+            top_n.shown_key = [positions[key] for key in table.primary_key]
+
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages, or None if it cannot.
 
@@ -467,7 +512,7 @@ class ScanCollector:
         that gives the order, or else the first one that can serve.
         """
         scans, order, is_full_order = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
-        if not scans:
+        if not (scans := self.unshared(scans)):
             return None
         scan = min(scans, key=lambda number: int(self.nodes[number]["scanrelid"]))
         sorted_columns = [key.column for key in order]
@@ -546,6 +591,11 @@ class ScanCollector:
             order.append(SortKey(origin.column, sign == ">", nulls_first == "true"))
         return scan, order
 
+    def unshared(self, numbers: list[int]) -> list[int]:
+        """Returns those of the scans whose table no other one reads. Only these see no other rows than their own."""
+        read = [scan.table for number, scan in enumerate(self.scans) if number not in self.covered]
+        return [number for number in numbers if read.count(self.scans[number].table) == 1]
+
     def drivers(self, node: Node, with_groups: bool = False) -> list[int]:
         """Returns the scans whose rows can be split: the results of `node` for the parts add up to its whole result.
 
@@ -555,10 +605,7 @@ class ScanCollector:
         """
         if node[""] == "SEQSCAN" and id(node) in self.lineage.positions:
             number = self.lineage.positions[id(node)]
-            scans_of_table = {
-                other_number for other_number, scan in enumerate(self.scans) if scan.table == self.scans[number].table
-            }
-            return [number] if scans_of_table - self.covered == {number} else []
+            return [] if number in self.covered else [number]
         if node[""] in JOINS:
             return [
                 driver for side in DRIVING[node["jointype"]] for driver in self.drivers(node[SIDES[side]], with_groups)
@@ -579,6 +626,11 @@ def _as_text(node: Node) -> Node:
     while node[""] == "RELABELTYPE" or (node[""] == "ARRAYCOERCEEXPR" and _is_relabelled(node)):
         node = node["arg"]
     return node | {field: _TEXT for field in ("consttype", "paramtype") if field in node}
+
+
+def _is_shown(target: Node) -> bool:
+    """Returns whether the client gets this column. The others, which PostgreSQL only sorts by, come last."""
+    return bool(target["resjunk"] == "false")
 
 
 def _has_one_value(equal: EqualityFilter) -> bool:
@@ -633,7 +685,7 @@ def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions
             if values and all(
                 value.is_source and types.family(value.type) == types.family(operand.type) for value in values
             ):
-                scan.equal.append(_equality_filter(operand, values))
+                scan.equal.append(equality_filter(operand, values))
     except expressions.Untranslatable:
         return None
     names_keys = sorted([equal.column for equal in scan.equal]) == sorted(table.primary_key)
@@ -665,12 +717,9 @@ def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
     item = scope.translate(part)
     equality = scope.equality(part)  # `_add_parameter` takes a list in a parameter
     if equality and not equality[0].may_fail and not any(value.is_list for value in equality[1]):
-        scan.equal.append(_equality_filter(*equality))
-    if part[""] == "OPEXPR" and (operator := scope.names.operator(part["opno"])) in _COMMUTED:
-        left, right = map(scope.translate, part["args"])
-        if left.uses_row != right.uses_row:
-            operand, bound, operator = (left, right, operator) if left.uses_row else (right, left, _COMMUTED[operator])
-            scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
+        scan.equal.append(equality_filter(*equality))
+    if part[""] == "OPEXPR" and (operator := scope.names.operator(part["opno"])) in COMMUTED:
+        _add_range(scan, scope.translate(part["args"][0]), operator, scope.translate(part["args"][1]))
     if part[""] == "OPEXPR" and scope.names.operator(part["opno"]) == "~~":
         with suppress(expressions.Untranslatable):  # an ESCAPE clause is not understood
             text, pattern = map(scope.translate, part["args"])
@@ -681,6 +730,13 @@ def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
         scan.has_like = scan.has_like or _searches_with_like(scope, part)
 
 
+def _add_range(scan: Scan, left: expressions.TypedExpr, operator: str, right: expressions.TypedExpr) -> None:
+    """Records a comparison as a range, if only one of its sides depends on the row."""
+    if left.uses_row != right.uses_row:
+        operand, bound, operator = (left, right, operator) if left.uses_row else (right, left, COMMUTED[operator])
+        scan.ranges.append(RangeFilter(operand.compared, operator, expressions.shard_sql(bound.compared)))
+
+
 def _searches_with_like(scope: expressions.Scope, part: Node) -> bool:
     """Returns whether a condition has LIKE or ILIKE, and is not a negation. NOT LIKE is another operator."""
     if part[""] == "BOOLEXPR" and part["boolop"] == "not":
@@ -689,7 +745,7 @@ def _searches_with_like(scope: expressions.Scope, part: Node) -> bool:
     return "~~" in operators or "~~*" in operators
 
 
-def _equality_filter(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> EqualityFilter:
+def equality_filter(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> EqualityFilter:
     """Converts the result of `Scope.equality` to a filter."""
     equal = EqualityFilter(operand.compared, operand.type, operand.column)
     if values and values[0].is_list:

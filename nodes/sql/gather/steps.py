@@ -21,11 +21,11 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.token_searches import Candidates, max_candidates
-from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
+from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey, TopN
 from nodes.sql.schema import TableDef
 from nodes.sql.values import collations, key_casts, types
 from nodes.sql.values.functions import evaluate
-from txstore.protocol.requests import Value
+from txstore.protocol.requests import Result, Value
 
 VALUE_BYTES = 20  # each parameter, constant or array element adds this to the `size` of a `PlanRead`
 
@@ -94,6 +94,11 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
             elif equality.source is None:
                 is_complete = False  # an index cannot apply this equality, whose conjunct counts as restated
         row_filter = filter_of(self.scan, equal, self.values)
+        for bound in self.scan.joined_ranges:
+            if (source := self.sources.get(bound.source[0])) is not None:
+                joined = [row[bound.source[1]] for row in rows.unpack(*source) if row[bound.source[1]] is not None]
+                widest = min(joined, default=None) if bound.operator[0] == ">" else max(joined, default=None)
+                row_filter.add_range(bound.compared, bound.operator, widest)
         if self.candidates is not None:
             row_filter.equal.append(self.candidates.equality(self.stored.table))
         row_filter.is_complete = is_complete
@@ -292,7 +297,7 @@ class NewRows(msgspec.Struct, array_like=True, tag="new"):
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
     """Merges the answers to a window, each of which has a shard's name and packed rows (ordered_ranges.py).
 
-    It returns the fields of `Merged`, with the rows packed.
+    It returns the fields of `Merged`, with the rows packed. If it `has_all_rows`, there is only one answer.
     """
 
     result_type: ClassVar[Any] = tuple[bytes, int, bool]
@@ -300,6 +305,7 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
     table: TableDef
     answers: list[tuple[str, PackedRows]]
     window: Window
+    has_all_rows: bool = False
 
     @property
     def size(self) -> int:
@@ -307,8 +313,40 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
 
     def run(self, _: object = None) -> tuple[bytes, int, bool]:
         answers = [(shard, rows.unpack(self.table, packed)) for shard, packed in self.answers]
-        merged = ordered_ranges.merge(self.table, self.window, answers)
+        if self.has_all_rows:
+            merged = ordered_ranges.first_with_ties(self.table, self.window, answers[0][1])
+        else:
+            merged = ordered_ranges.merge(self.table, self.window, answers)
         return rows.pack(merged.rows), merged.skipped, merged.is_truncated
+
+
+class CountOwnResults(msgspec.Struct, array_like=True, tag="own results"):
+    """Computes `ordered_ranges.count_own_results` for packed rows and an encoded Result, or reads the number from a
+    Result that `TopN.is_counted`.
+    """
+
+    result_type: ClassVar[Any] = int | None
+
+    table: TableDef
+    top_n: TopN
+    own: PackedRows
+    others: PackedRows
+    result: bytes
+
+    @property
+    def size(self) -> int:
+        return rows.cost([*self.own, *self.others]) + len(self.result) // 8
+
+    def run(self, _: object = None) -> int | None:
+        result = msgspec.msgpack.decode(self.result, type=Result)
+        if result.next or len(result.rows) < result.row_count:  # some rows are in files, or in JSON
+            return None
+        if self.top_n.is_counted:
+            ((value,),) = result.rows
+            return int({"t": 1, "f": 0}.get(value, value))  # the client may have asked for texts
+        own = rows.unpack(self.table, self.own)
+        others = rows.unpack(self.table, self.others)
+        return ordered_ranges.count_own_results(self.table, self.top_n, own, others, result.rows)
 
 
 class InsertRows(msgspec.Struct, array_like=True, tag="insert rows"):

@@ -439,14 +439,28 @@ class SelectRun(PlanRun):
                 if sum(map(len, self.rows_by_scan.values())) > min(MAX_ROWS, self.context.max_rows):
                     raise NeedsPostgres("it finds too many rows")
             self._evaluate()
-            if self.first_rows is None or not self._is_truncated or self.row_count >= self.first_rows.wanted:
+            if self.first_rows is None or not self._is_truncated:
                 break
-            self.first_rows.grow(self.row_count, self._is_skipping)
+            own_count = self._count_own_results()
+            if own_count is not None and own_count >= self.first_rows.wanted:
+                break
+            self.first_rows.grow(own_count, self._is_skipping)
             self.rows_by_scan = dict(takewhile(lambda item: item[0] != limited, self.rows_by_scan.items()))
             self._is_truncated = False
             self._skipped = 0
             leading = -1
         yield {}
+
+    def _count_own_results(self) -> int | None:
+        """Works like `ordered_ranges.count_own_results`, also if the scan of the LIMIT is not shared."""
+        plan = self.gathered.plan
+        top_n = plan.top_n
+        if top_n is None or not top_n.is_shared:
+            return self.row_count
+        table = plan.scans[top_n.scan].table
+        found = [row for scan, rows in self.rows_by_scan.items() if plan.scans[scan].table == table for row in rows]
+        own = self.rows_by_scan[top_n.scan]
+        return ordered_ranges.count_own_results(plan.tables[table].table, top_n, own, found, self.result)
 
     def _evaluate(self) -> None:
         """Computes the result from the rows of all scans."""

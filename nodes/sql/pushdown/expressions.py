@@ -32,6 +32,7 @@ from txstore.protocol.requests import TimeSettings, Value
 MAX_DEPTH = 100  # the engine limits the depth of an expression
 MAX_CHAIN = 20  # `joined` splits a longer list of operands in halves
 OPERANDS_PER_LEVEL = 4  # a chain nests its first operand deeper, so this many of them count as one level of MAX_DEPTH
+MAX_ROW_WIDTH = 8  # each column of a comparison of rows nests its SQL two levels deeper
 MAX_SPLIT_CONJUNCTS = 100  # see `joined`
 MAX_SQL_LENGTH = 100_000  # an expression that repeats its operands could double the text at each level
 NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
@@ -276,7 +277,7 @@ class Scope:
             # The parameter is repeated, so that the choice of locks assumes the longest list that it may hold.
             return self.translate(left), [listed] * MAX_ELEMENTS
         operand = self.translate(left)
-        values = self._list(right) if is_list else [self.translate(right)]
+        values = self.elements(right) if is_list else [self.translate(right)]
         if not is_list and not operand.uses_row:
             # The condition is written as `a = x`.
             operand, values = values[0], [operand]
@@ -365,6 +366,26 @@ class Scope:
             return None
         return self._compare(left, "IS NOT" if node[""] == "DISTINCTEXPR" else name, right)
 
+    def _row_comparison(self, node: Node) -> TypedExpr | None:
+        """Translates `(a, b) > (x, y)` as `a >= x AND (a > x OR b > y)`, so that a key can search by the first part."""
+        ids = [str(id) for id in tree.numbers(node["opnos"])]
+        names = [self.names.operator(id) for id in ids]
+        name = names[0]
+        if len(ids) > MAX_ROW_WIDTH or set(names) != {name} or name not in operators.COMPARISONS:
+            return None
+        pairs = []
+        for id, collation, *args in zip(ids, node["inputcollids"][1:], node["largs"], node["rargs"], strict=True):
+            # PostgreSQL does not compute the pairs after the first one that differs.
+            if self.translate({"": "OPEXPR", "opno": id, "inputcollid": collation, "args": args}).may_fail:
+                return None
+            pairs.append((self.translate(args[0]), self.translate(args[1])))
+        rest = self._compare(pairs[-1][0], name, pairs[-1][1])
+        for left, right in reversed(pairs[:-1]):
+            reaches = self._compare(left, f"{name[0]}=", right)
+            exceeds = self._compare(left, name[0], right)
+            rest = derived(BOOLEAN, f"({reaches.sql} AND ({exceeds.sql} OR {rest.sql}))", reaches, exceeds, rest)
+        return rest
+
     def _compare(self, left: TypedExpr, operator: str, right: TypedExpr) -> TypedExpr:
         if types.family(left.type) != types.family(right.type):
             raise Untranslatable
@@ -423,13 +444,13 @@ class Scope:
             return None
         return TypedExpr(operators.LITERAL_INTERVAL, f"?{node['paramid']}")
 
-    def _list(self, node: Node) -> list[TypedExpr]:
+    def elements(self, node: Node) -> list[TypedExpr]:
         """Returns the elements of an array. Raises Untranslatable.
 
         A constant array gives one NULL at the end for all its NULLs, which has the same effect on IN and NOT IN.
         """
         if node[""] == "ARRAYCOERCEEXPR" and node["elemexpr"][""] == "RELABELTYPE":
-            return self._list(node["arg"])
+            return self.elements(node["arg"])
         if node[""] == "ARRAYEXPR" and node["multidims"] == "false":
             return [self.translate(element) for element in node["elements"] or ()]
         # In an array's header, the bytes 12 to 15 are the id of its element type, and 8 to 11 are not 0 if it has a
@@ -463,7 +484,7 @@ class Scope:
         keyword = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get((operator, node["useOr"]))
         left = self.translate(node["args"][0])
         listed = self._list_parameter(node["args"][1]) if left.uses_row else None
-        items = self._list(node["args"][1]) if listed is None else [listed]
+        items = self.elements(node["args"][1]) if listed is None else [listed]
         if keyword is None or any(types.family(item.type) != types.family(left.type) for item in items):
             return None
         return derived(
@@ -553,6 +574,7 @@ _RULES: dict[str, Callable[[Scope, Node], TypedExpr | None]] = {
     "COERCEVIAIO": Scope._to_text,
     "OPEXPR": Scope._operator,
     "DISTINCTEXPR": Scope._operator,
+    "ROWCOMPAREEXPR": Scope._row_comparison,
     "FUNCEXPR": Scope._function,
     "SCALARARRAYOPEXPR": Scope._in,
     "BOOLEXPR": Scope._boolean,

@@ -9,6 +9,8 @@ from tests.nodes.sql import tracker
 FEW = 150
 SHARDS = 6
 OF_TEAM = "FROM tickets AS t WHERE t.team = m.id"
+JOINED = "FROM notes AS n JOIN tickets AS t ON t.id = n.ticket"
+CHILDREN = "SELECT {} FROM tickets AS c WHERE c.due = t.id"
 NARROW = [
     "SELECT EXISTS (SELECT FROM tickets WHERE team = 2 AND title <> 't1')",
     "SELECT 1 FROM tickets WHERE team = 2 AND due > 100 LIMIT 1",
@@ -28,6 +30,12 @@ NARROW = [
     """SELECT t.id, count(n.id) FROM tickets AS t LEFT JOIN notes AS n ON n.ticket = t.id
         GROUP BY t.id ORDER BY t.due, t.id LIMIT 4""",
     "SELECT id FROM tickets WHERE id IN (SELECT id FROM tickets WHERE team = 2) ORDER BY id LIMIT 4",
+    "SELECT t.id, p.title FROM tickets AS t LEFT JOIN tickets AS p ON p.id = t.parent ORDER BY t.due, t.id LIMIT 4",
+    f"SELECT t.id, ({CHILDREN.format('count(*)')}) FROM tickets AS t WHERE md5(title) > '' ORDER BY due, id LIMIT 4",
+    "SELECT 1 FROM notes WHERE id IN (SELECT id FROM tickets) OR id IN (SELECT id FROM notes WHERE words > 9) LIMIT 1",
+    f"SELECT EXISTS (SELECT {JOINED} WHERE n.words > 0)",
+    f"SELECT count(*) FROM (SELECT n.id {JOINED} WHERE n.words > 0 LIMIT 9) AS limited",
+    "SELECT id FROM tickets AS t WHERE EXISTS (SELECT FROM archive WHERE ticket = t.id) ORDER BY due LIMIT 4",
 ]
 # The first rows would not be enough for these.
 WHOLE = [
@@ -37,6 +45,18 @@ WHOLE = [
     f"SELECT id, (SELECT title {OF_TEAM} ORDER BY md5(title) LIMIT 1) FROM teams AS m",
     f"SELECT id, (SELECT max(t.id) + count(*) {OF_TEAM}) FROM teams AS m",
     "SELECT team, count(*) FROM tickets AS t JOIN teams AS m ON m.id = t.team GROUP BY team ORDER BY team LIMIT 1",
+    f"SELECT EXISTS (SELECT {JOINED} WHERE n.id + t.id = 1498)",
+    f"SELECT count(*) FROM (SELECT n.id {JOINED} WHERE (n.id + t.id) % 50 = 0 LIMIT 9) AS limited",
+    # The rows that one scan of the table finds must not fill the LIMIT of the other.
+    *[
+        f"""SELECT {shown}, p.due FROM tickets AS t LEFT JOIN tickets AS p ON p.id = t.parent
+            WHERE {condition} ORDER BY t.id DESC LIMIT 3"""
+        for shown in ("t.id", "t.title")
+        for condition in ("coalesce(p.id, 0) < 400", "md5(t.title) < '1' OR t.id < 700")
+    ],
+    f"SELECT id FROM tickets AS t WHERE NOT EXISTS ({CHILDREN.format('')} AND c.id <> t.id) ORDER BY id LIMIT 2",
+    """SELECT t.id FROM tickets AS t LEFT JOIN tickets AS p ON p.id = t.parent
+        WHERE 1 / coalesce(p.id, t.id % 2) = 0 ORDER BY t.id DESC LIMIT 3""",
 ]
 # Each has the most rows that it may read. A team has 334 tickets, and an owner 5.
 AGGREGATES = {
@@ -56,6 +76,9 @@ AGGREGATES = {
 @pytest.fixture(scope="module")
 def databases(nodes):
     tracker.create(pair := nodes("event loop"))
+    pair.run("CREATE TABLE archive (id INT PRIMARY KEY, ticket INT UNIQUE)")
+    with pair.ours.sql_server().connect() as session:
+        session.execute("ANALYZE archive")
     return pair
 
 
@@ -68,6 +91,13 @@ def test_a_statement_stops_after_the_first_matches(databases, sql):
 @pytest.mark.parametrize("sql", WHOLE)
 def test_a_statement_that_needs_later_rows_gets_them(databases, sql):
     tracker.compare(databases, sql)
+
+
+def test_a_subquery_is_read_only_for_the_rows_that_come_first_after_a_sort(databases):
+    sql = "SELECT id, (SELECT count(*) FROM notes WHERE ticket = t.id) FROM tickets AS t WHERE due < 80"
+    for rest in ("ORDER BY title LIMIT 3", "AND md5(title) < '2' ORDER BY team, md5(title) LIMIT 3"):
+        tracker.compare(databases, f"{sql} {rest}")
+    assert tracker.rows_read(databases.ours, f"{sql} ORDER BY title LIMIT 3") < 2 * 80 + 40
 
 
 @pytest.mark.parametrize(("sql", "max_rows"), AGGREGATES.items())

@@ -32,6 +32,14 @@ NARROW = [
     f"SELECT n.* FROM tickets AS t JOIN ({RANKED.format('ticket')}) AS n ON n.ticket = t.id WHERE owner = 5",
     """SELECT n.* FROM tickets AS t LEFT JOIN (SELECT DISTINCT ON (ticket) * FROM notes ORDER BY ticket, id DESC) AS n
         ON n.ticket = t.id WHERE owner = 5""",
+    "SELECT * FROM (VALUES (3, 'a'), (NULL, 'b'), (7, 'c')) AS v (id, word) LEFT JOIN tickets USING (id)",
+    "SELECT id, v.* FROM tickets JOIN unnest('{a,b}'::text[], '{5,6,7}'::int[]) AS v (word, owner) USING (owner)",
+    "SELECT id FROM tickets WHERE due > (SELECT due FROM tickets WHERE id = 141)",
+    "SELECT id FROM notes WHERE (SELECT max(id) FROM teams) >= ticket",
+    "SELECT n.id FROM tickets AS t JOIN notes AS n ON n.ticket BETWEEN t.parent AND t.id WHERE t.id IN (9, 10, 12)",
+    "SELECT t.id, n.id FROM tickets AS t LEFT JOIN notes AS n ON n.ticket < t.parent WHERE t.id = 9",
+    "SELECT id FROM tickets WHERE (due, id) > (900, 700) ORDER BY due, id LIMIT 5",
+    "SELECT id FROM tickets WHERE (1, 10, 0) >= (owner, parent, id)",
 ]
 # Each of these would change its answer if its subquery had only the rows with the outer keys.
 WHOLE = [
@@ -52,6 +60,10 @@ WHOLE = [
     f"SELECT n.* FROM tickets AS t JOIN ({RANKED.format('words')}) AS n ON n.ticket = t.id WHERE owner = 5",
     """SELECT n.* FROM tickets AS t JOIN (SELECT DISTINCT ON (words) * FROM notes ORDER BY words, id) AS n
         ON n.ticket = t.id WHERE owner = 5""",
+    "SELECT t.id, v.id FROM tickets AS t LEFT JOIN (VALUES (3), (7)) AS v (id) USING (id)",
+    "SELECT id FROM tickets JOIN unnest('{5,6}'::int[]) WITH ORDINALITY AS v (number, id) USING (id)",
+    "SELECT n.id FROM notes AS n WHERE NOT EXISTS (SELECT FROM teams WHERE n.ticket < id)",
+    "SELECT id FROM notes WHERE NOT (ticket, id) < (399, 799) OR (author, ticket) <= (0, 300)",
 ]
 # Each of these would fail if it had only a part of a group that it discards.
 DIVISIONS = [
@@ -88,6 +100,21 @@ def test_a_subquery_keeps_the_other_rows_that_decide_its_result(databases, sql):
 @pytest.mark.parametrize("sql", DIVISIONS)
 def test_rows_that_are_left_out_cause_no_division_by_zero(databases, sql):
     tracker.compare(databases, sql)
+
+
+def test_a_write_that_joins_a_list_reads_and_locks_only_its_rows(databases):
+    update = "UPDATE tickets AS t SET title = v.title FROM {} AS v (id, title) WHERE t.id = v.id RETURNING t.*"
+    unnested = update.format("unnest($1::int[], $2::text[])")
+    tracker.compare(databases, unnested, [[3, 4], ["t3", "t4"]])
+    assert tracker.rows_read(databases.ours, unnested, [[3, 4], ["t3", "t4"]]) < FEW
+    writes = [f"INSERT INTO tickets VALUES ({id}, 1, 1, 1, 'new')" for id in (2000, 2001)]
+    assert tracker.blocked_by(databases.ours, update.format("(VALUES (3, 't3'), (2000, ''))"), writes) == writes[:1]
+
+
+def test_a_range_between_two_tables_locks_what_it_relied_on(databases):
+    sql = "SELECT id FROM tickets WHERE due > (SELECT due FROM tickets WHERE id = 141)"
+    writes = [f"UPDATE tickets SET {change}" for change in ("due = 999 WHERE id = 1", "due = 0 WHERE id = 141")]
+    assert tracker.blocked_by(databases.ours, sql, writes) == writes
 
 
 def test_a_list_of_keys_restricts_the_table_that_is_joined_by_them(databases):

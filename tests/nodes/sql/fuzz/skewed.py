@@ -37,10 +37,13 @@ COLUMNS = {
     },
     "notes": {"issue": "issue", "id": "rank", "owner": "person", "rank": "rank"},
 }  # fmt: skip
+TYPES = {"state": "text", "day": "date", "price": "numeric", "name": "text"}  # of the domains that are no integers
+RANGES = ("<", "<=", ">", ">=")
 KEYS = {"tenants": ("id",), "people": ("id",), "issues": ("id",), "notes": ("issue", "id")}
 REFERENCES = (
     ("people", "tenant", "tenants"), ("people", "boss", "people"), ("issues", "tenant", "tenants"),
     ("issues", "owner", "people"), ("notes", "issue", "issues"), ("notes", "owner", "people"),
+    ("issues", "owner", "issues"),
 )  # fmt: skip
 # Each table has the tables that it can be joined with, as (own column, table, that table's column).
 JOINS = {
@@ -137,7 +140,9 @@ class SkewedGenerator:
         keys = [f"{alias}.{name}" for table, alias in sources for name in KEYS[table]]
         direction = self._rng.choice(("", " DESC"))
         order = [*self._order(sources, self._rng.choice((0, 1, 1, 2))).values(), *[key + direction for key in keys]]
-        shown = ", ".join([f"{sources[0].alias}.*", *keys])
+        shown = ", ".join([f"{sources[0].alias}.*", *keys] if self._chance(0.8) else [self._column(sources[-1])[0]])
+        if self._chance(0.25):
+            shown += f", {self._subquery(sources[0], 1)}"
         return Statement(f"SELECT {shown} {body} ORDER BY {', '.join(order)}{self._limit()}", self._params, True)
 
     def _tied_page(self, sources: list[Source], body: str) -> Statement:
@@ -208,12 +213,15 @@ class SkewedGenerator:
         left = f"{outer.alias}.{column}"
         right = f"{inner.alias}.{other}"
         body = f"FROM {' AS '.join(inner)} WHERE {self._condition([inner], depth + 2)}"
+        operator = self._rng.choice(RANGES)
         forms = (
             f"{left} IN (SELECT {right} {body})",
             f"{left} IN (SELECT {right} {body})",
             f"{left} NOT IN (SELECT {right} {body})",
             f"{left} IN (SELECT {right} {body} ORDER BY 1 DESC LIMIT 5)",
             f"{left} = (SELECT max({right}) {body})",
+            f"{left} {operator} (SELECT {right} {body} ORDER BY 1 LIMIT 1)",
+            f"{'NOT ' * self._chance(0.3)}EXISTS (SELECT {body} AND {right} {operator} {left})",
             f"EXISTS (SELECT {body} AND {right} = {left})",
             f"EXISTS (SELECT {body} AND {right} = {left})",
             f"NOT EXISTS (SELECT {body} AND {right} = {left})",
@@ -228,14 +236,22 @@ class SkewedGenerator:
             return f"{source.alias}.tags {rng.choice(('@>', '&&'))} {self._argument(f'{{{tags}}}')}"
         column, domain = self._column(source)
         column = f"lower({column})" if domain == "name" and self._chance(0.3) else column
-        match rng.choices(("=", "in", "any", "range", "between", "null", "<>"), (10, 3, 1, 4, 2, 1.5, 0.5))[0]:
+        kinds = {"=": 10, "in": 3, "any": 1, "range": 4, "between": 2, "null": 1.5, "<>": 0.5, "row": 1.5, "list": 1.5}
+        match rng.choices(list(kinds), list(kinds.values()))[0]:
+            case "row":
+                other, other_domain = self._column(source)
+                return f"({column}, {other}) {rng.choice(RANGES)} ({self._value(domain)}, {self._value(other_domain)})"
+            case "list":
+                values = [f"{self._value(domain)}::{TYPES.get(domain, 'int')}" for _ in range(3)]
+                listed = rng.choice((f"(VALUES ({'), ('.join(values)}))", f"unnest(ARRAY[{', '.join(values)}])"))
+                return f"{'NOT ' * self._chance(0.2)}EXISTS (SELECT FROM {listed} AS v (x) WHERE v.x = {column})"
             case "in":
                 return f"{column} IN ({', '.join([self._value(domain) for _ in range(rng.randint(2, 5))])})"
             case "any":
                 elements = ",".join([self._text(domain) for _ in range(self._values.choice((0, 2, 30)))])
                 return f"{column} = ANY({self._argument(f'{{{elements}}}')})"
             case "range":
-                return f"{column} {rng.choice(('<', '<=', '>', '>='))} {self._value(domain)}"
+                return f"{column} {rng.choice(RANGES)} {self._value(domain)}"
             case "between":
                 return f"{column} BETWEEN {self._value(domain)} AND {self._value(domain)}"
             case "null":
