@@ -30,10 +30,11 @@ from nodes.core.txn.gateway.session import SessionState, TxnSession
 from nodes.gateway.authorization.ownership import ownership_error
 from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.forwarding import Forwarder
+from nodes.gateway.execution import before_commit
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.effects import has_last_writes
-from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.replay import replay
@@ -316,9 +317,6 @@ class InteractiveTxn:
             self.record.remove_last_statement()
         self._on_executed(begun_us, error or [], has_declined)
 
-    def _execution(self, deadline: int) -> Executor:
-        return Executor(self._registry.gateway, self._access, self.user, deadline)
-
     async def _run(self, statements: list[Statement], begun_us: int, deadline: int) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
@@ -357,7 +355,7 @@ class InteractiveTxn:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms
             await self._access.flush(deadline)
         if bound_statements[0].kind != PlanKind.DDL:
-            return await self._execution(deadline).run_with_locks(
+            return await StatementRun(self._registry.gateway, self._access, self.user, deadline).run(
                 statements, self._now_us, self._on_planned, bound_statements, partial(replay, self._begin_ddl)
             )
         self._on_planned(bound_statements)
@@ -450,13 +448,15 @@ class InteractiveTxn:
                 self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
             )
         elif conditions or access.deferred or access.buffered or has_last_writes(self._registry.gateway, access):
-            checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
+            checking = before_commit.check_and_prepare(
+                self._registry.gateway, self._access, self.user, deadline, conditions, self._now_us
+            )
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:
             self._commit(deadline)
 
     async def _check_with_ddl(self, ddl: TransactionalDdl, conditions: list[Statement], deadline: int) -> None:
-        await self._execution(deadline).check(conditions, self._now_us)
+        await before_commit.check(self._registry.gateway, self._access, self.user, deadline, conditions, self._now_us)
         await ddl.before_commit(deadline)
 
     def _on_checked(self, deadline: int, error: StoreError | None) -> None:

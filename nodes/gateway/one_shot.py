@@ -34,12 +34,12 @@ from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import ReadMode
-from nodes.gateway.execution import explain, isolation
+from nodes.gateway.execution import before_commit, explain, isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.ddl.online import OnlineChange
 from nodes.gateway.execution.ddl.schema_txn import wait_for_catalog
 from nodes.gateway.execution.effects import add_sequence_effects, extended
-from nodes.gateway.execution.executor import Executor, needs_pages
+from nodes.gateway.execution.executor import Executor, StatementRun, revised_statements
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
 from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
@@ -47,7 +47,7 @@ from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.gateway.failures.errors import GatewayCause, StalePlan, is_fenced
-from nodes.gateway.failures.restarts import Reason, Restart, as_writes, in_pages, with_restarts
+from nodes.gateway.failures.restarts import Reason, Restart, in_pages, with_restarts
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING
@@ -66,7 +66,6 @@ from txstore.errors import (
     OutcomeUnknown,
     SnapshotTooOld,
     StoreError,
-    TooLarge,
     TransactionAborted,
     TxnOutcome,
     Unavailable,
@@ -80,6 +79,7 @@ from txstore.protocol.requests import (
     Reply,
     Request,
     Results,
+    Statement,
     TimingKind,
     TxnState,
 )
@@ -262,27 +262,21 @@ class OneShotRequest:
             return True
         if isinstance(failure, StalePlan):
             await self._gateway.statements.catch_up(failure.version, self._deadline)
-        elif (
-            isinstance(failure, SelectWrites)
-            and self.may_commit
-            and not request.read_only
-            and self.kind == RequestKind.READ
-        ):
-            self._become_write(failure)
-        elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bound_statements):
-            await self._use_pages()
+        elif reason is Reason.WRITES and (request.read_only or not self.may_commit or self.kind != RequestKind.READ):
+            return False
+        elif (revised := revised_statements(request.statements, self.bound_statements, reason, failure)) is not None:
+            self.request = replace_fields(request, statements=revised)
+            if reason is Reason.WRITES:
+                self.kind = RequestKind.WRITE
+                self.snapshot = None
+            else:
+                await self._use_pages()
         elif reason is Reason.SNAPSHOT_TOO_OLD and request.max_staleness_ms:
             self.request = replace_fields(request, max_staleness_ms=0, read_only=True)
         else:
             return False
         self._now_us = 0  # the next run plans again
         return True
-
-    def _become_write(self, failure: SelectWrites) -> None:
-        """Turns the request into a write, because one of its SELECTs has turned out to write or lock rows."""
-        self.kind = RequestKind.WRITE
-        self.snapshot = None
-        self.request = replace_fields(self.request, statements=as_writes(self.request.statements, failure))
 
     async def _use_pages(self) -> None:
         """Has the next run go page by page, because the statements were too large for the shards.
@@ -295,7 +289,6 @@ class OneShotRequest:
             raise TransactionAborted(
                 NEEDS_STEPS, retryable=True, transaction=self.id, detail={"age": self._priority.hex()}
             )
-        self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
         first = self.request.statements[0]
         # A session reads a large result from its snapshot page by page, so that a dump needs no temporary files.
         if self.kind == RequestKind.READ and len(self.bound_statements) == 1 and first.may_spool and first.page is None:
@@ -504,14 +497,15 @@ class OneShotRequest:
         self.locking = access
         self.ddl = None
         statements = self.request.statements
-        execution = Executor(self._gateway, access, self.user, self._deadline)
-        if self.bound_statements[0].kind == PlanKind.DDL:
+        is_ddl = self.bound_statements[0].kind == PlanKind.DDL
+        if is_ddl:
             results = await self._begin_ddl(access).run(statements, now_us, self._deadline, is_whole_txn=True)
         else:
             on_planned = partial(self._on_planned, access.session.txn)
             replay_ddl = partial(replay, partial(self._begin_ddl, access))
-            results = await execution.run_with_locks(statements, now_us, on_planned, self.bound_statements, replay_ddl)
-        await self._before_commit(execution, now_us)
+            run = StatementRun(self._gateway, access, self.user, self._deadline)
+            results = await run.run(statements, now_us, on_planned, self.bound_statements, replay_ddl)
+        await self._before_commit(access, now_us, None if is_ddl else statements[0])
         if access.notices or access.fired_effects:
             results[-1] = extended(results[-1], access.notices, access.fired_effects)
         self._results = results
@@ -520,10 +514,11 @@ class OneShotRequest:
         self.ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
         return ddl
 
-    async def _before_commit(self, execution: Executor, now_us: int) -> None:
+    async def _before_commit(self, access: LockingAccess, now_us: int, last: Statement | None) -> None:
         """Runs the deferred checks and the request's conditions, and the last steps of its schema changes."""
+        conditions = self.request.conditions
         try:
-            await execution.check(self.request.conditions, now_us)
+            await before_commit.check(self._gateway, access, self.user, self._deadline, conditions, now_us, last)
         except NotSupported as error:
             # If a deferred trigger needs an advisory lock, the whole request comes again. The lock's key may be a new
             # id, so the next run gets the same values from its sequences.

@@ -1,8 +1,8 @@
 """Gives a statement that needs several rounds its access to the shards: one snapshot, or steps under locks.
 
 A *round* sends fragments of SQL to some shards and waits for their rows. In a transaction, each round is a *step*,
-whose locks and writes the shards keep. The code that runs a statement only calls `ShardAccess.run`, and the class
-decides what that means:
+whose locks and writes the shards keep. The code that runs a statement calls the methods of `ShardAccess`, and the class
+decides what they mean:
 
 | class | a round |
 |---|---|
@@ -15,11 +15,13 @@ decides what that means:
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from nodes.core.txn.gateway.session import SessionState, TxnSession
@@ -43,15 +45,17 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
 from nodes.sql.gather.rows import Row
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
-from nodes.sql.schema import ConstraintTiming, SequenceState
+from nodes.sql.schema import NO_LAYER, CatalogLayer, ConstraintTiming, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
-from txstore.protocol.effects import Effect
+from txstore.protocol import notifications
+from txstore.protocol.effects import Effect, EffectKind, compacted
 from txstore.protocol.requests import StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # This fragment tests whether a shard's leader still leads. No table has the id 0, so the shard refuses it as stale, but
 # only after it has confirmed its leadership with a majority (nodes/core/txn/participant/execution.py).
 _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
+_NOTHING_TO_UNDO: AbstractContextManager[None] = nullcontext()
 
 # This fragment does nothing. Copies of it carry only locks or checks.
 NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
@@ -107,14 +111,79 @@ async def across_splits[T](host: GatewayHost, work: Callable[[], Awaitable[T]]) 
                 raise
 
 
-class ShardAccess(Protocol):
-    """A way to run rounds on the shards."""
+class ShardAccess(ABC):
+    """A way to run rounds on the shards. The defaults of its methods are those of a way that only reads."""
 
+    takes_locks: bool = False
+
+    @abstractmethod
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         """Runs one round until the tick `deadline`, and returns each shard's rows. Raises StalePlan or a StoreError."""
 
+    @property
+    def writer(self) -> LockingAccess | None:
+        """Returns the transaction in which a statement may lock and write through this access, if there is one."""
+        return None
 
-class SnapshotAccess:
+    @property
+    def layer(self) -> CatalogLayer:
+        """Returns the uncommitted schema changes that its statements see."""
+        return NO_LAYER
+
+    @property
+    def reads_only_committed(self) -> bool:
+        """Returns whether it reads one snapshot and nothing else, so that the cached tables can serve it too."""
+        return False
+
+    @property
+    def can_restart(self) -> bool:
+        """Returns whether it may switch to a fresh snapshot."""
+        return False
+
+    @property
+    def has_ended(self) -> bool:
+        """Returns whether its transaction is over, so that no further round can succeed."""
+        return False
+
+    def expect_several_rounds(self) -> None:
+        """Says, before the first round, that others may follow."""
+        return
+
+    def atomic(self, name: str = _STATEMENT_SAVEPOINT) -> AbstractContextManager[None]:
+        """Returns a context that undoes all steps of its block if that fails. `name` is that of its savepoint."""
+        return _NOTHING_TO_UNDO
+
+    def earlier_effects(self) -> list[Effect]:
+        """Returns the effects of its earlier statements that the next one must see (effects.py)."""
+        return []
+
+    def keep_effects(self, statement: GatherStatement, effects: list[Effect]) -> list[Effect]:
+        """Keeps a statement's effects, unless its SQL session does that. Returns those that the session must get.
+
+        Raises BadRequest for pg_notify in a read without a session, and TooLarge for too many bytes of notifications.
+        """
+        _refuse_notifications(statement, effects)
+        return effects
+
+    def keep_spool(self, directory: str) -> None:
+        """Notes the directory of a spooled result, which must be deleted if its statement does not commit."""
+        return
+
+    def defer(self, checks: Iterable[ConstraintCheck], statement: GatherStatement) -> list[ConstraintCheck]:
+        """Keeps the checks that wait for the commit or for the end of a COPY, and returns those that are due."""
+        return []
+
+
+def _refuse_notifications(statement: GatherStatement, effects: list[Effect]) -> None:
+    if not statement.session and any(effect.kind == EffectKind.NOTIFY for effect in effects):
+        raise BadRequest("cannot execute pg_notify in a read-only transaction", sqlstate="25006")
+
+
+def _without_notifications(effects: list[Effect]) -> list[Effect]:
+    return [effect for effect in effects if effect.kind != EffectKind.NOTIFY]
+
+
+class SnapshotAccess(ShardAccess):
     """Reads all rounds at one timestamp, without locks.
 
     `ts` is 0 until the first round has chosen it, according to `as_of` or `staleness`. `shards` collects the shards
@@ -157,6 +226,21 @@ class SnapshotAccess:
             self.bytes_read += len(encoded)
         return rows
 
+    def expect_several_rounds(self) -> None:
+        self.mode = ReadMode.MULTI_ROUND
+
+    def earlier_effects(self) -> list[Effect]:
+        return _without_notifications(self.effects)
+
+    def keep_effects(self, statement: GatherStatement, effects: list[Effect]) -> list[Effect]:
+        _refuse_notifications(statement, effects)
+        self.effects = compacted(self.effects + effects)
+        return effects
+
+    @property
+    def reads_only_committed(self) -> bool:
+        return True
+
     @property
     def can_restart(self) -> bool:
         """Returns whether it may switch to a fresh snapshot.
@@ -174,7 +258,7 @@ class SnapshotAccess:
         return True
 
 
-class LockingAccess:
+class LockingAccess(ShardAccess):
     """Runs each round as a step of a transaction, and keeps what the gateway must know until the commit: savepoints,
     deferred checks and triggers, effects, and the tables that were written.
 
@@ -185,6 +269,7 @@ class LockingAccess:
     """
 
     def __init__(self, host: GatewayHost, session: TxnSession, record: AttemptRecord | None) -> None:
+        self.takes_locks = True
         self._host = host
         self.session = session
         self.own_rows = OwnRows()
@@ -216,6 +301,18 @@ class LockingAccess:
         self.deferred: list[ConstraintCheck] = []
         self.modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
         self._saved: dict[str, _SavedState] = {}  # by the name of the savepoint
+
+    @property
+    def writer(self) -> LockingAccess | None:
+        return self
+
+    @property
+    def layer(self) -> CatalogLayer:
+        return NO_LAYER if self.catalog is None else self.catalog.layer
+
+    @property
+    def has_ended(self) -> bool:
+        return self.session.state == SessionState.DONE
 
     @property
     def snapshot_ts(self) -> int:
@@ -454,17 +551,8 @@ class LockingAccess:
                 await self.run({shard: [_LEADERSHIP_PROBE] for shard in self.session.shards}, deadline)
         raise failure
 
-    @contextmanager
-    def atomic(self, name: str = _STATEMENT_SAVEPOINT) -> Iterator[None]:
-        """Undoes all steps of the block if it fails."""
-        self.savepoint(name)
-        try:
-            yield
-        except StalePlan, StoreError, Restart:
-            self.rollback_to(name)
-            raise
-        finally:
-            self.session.savepoints.pop(name, None)
+    def atomic(self, name: str = _STATEMENT_SAVEPOINT) -> AbstractContextManager[None]:
+        return _Atomic(self, name)
 
     def savepoint(self, name: str) -> None:
         """Sets a savepoint, which replaces an older one of that name.
@@ -489,6 +577,27 @@ class LockingAccess:
         self.own_rows.on_undone()
         saved = self._saved[name]
         self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered = saved
+
+    def earlier_effects(self) -> list[Effect]:
+        return _without_notifications(self.effects)
+
+    def keep_effects(self, statement: GatherStatement, effects: list[Effect]) -> list[Effect]:
+        if statement.session and self.returns_effects:
+            return effects
+        self.effects = compacted(self.effects + effects)
+        others = _without_notifications(effects)  # the gateway itself will send the notifications
+        if len(others) < len(effects):
+            notifications.check_size(sum([notifications.bytes_of(name, text) for name, text in self.notified]))
+            self.sender = msgspec.json.decode(statement.session or "{}").get("pid", 0), statement.plan.context.database
+        return others
+
+    @property
+    def notified(self) -> list[tuple[str, str]]:
+        """Returns the channel and the payload of each notification that the gateway must send."""
+        return [(effect.name, effect.value or "") for effect in self.effects if effect.kind == EffectKind.NOTIFY]
+
+    def keep_spool(self, directory: str) -> None:
+        self.spools.append(directory)
 
     def note_context(self, context: StatementContext) -> None:
         """Remembers the session's temporary schema, if it has one, for the ON COMMIT actions."""
@@ -518,7 +627,6 @@ class LockingAccess:
         self.modes = {name: defers for name, defers in moved if name is not None}
 
     def defer(self, checks: Iterable[ConstraintCheck], statement: GatherStatement) -> list[ConstraintCheck]:
-        """Keeps the checks that wait for the commit or for the end of a COPY, and returns those that are due."""
         copy_part = statement.copy_part
         due = []
         for check in checks:
@@ -602,6 +710,22 @@ class LockingAccess:
         return DeferredEvents(due, len(due), statement, size) if due else None
 
 
+class _Atomic:
+    """The context of `LockingAccess.atomic`."""
+
+    def __init__(self, access: LockingAccess, name: str) -> None:
+        self._access = access
+        self._name = name
+
+    def __enter__(self) -> None:
+        self._access.savepoint(self._name)
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        if isinstance(error, (StalePlan, StoreError, Restart)):
+            self._access.rollback_to(self._name)
+        self._access.session.savepoints.pop(self._name, None)
+
+
 def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:
     """Returns the fragment with the demand that its rows have not changed since `ts`, unless that is 0.
 
@@ -623,7 +747,7 @@ def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, LockMode]]:
     return [(lock.table, lock.key, lock.mode) for lock in fragment.locks if not lock.is_intention]
 
 
-class LatestAccess:
+class LatestAccess(ShardAccess):
     """Reads the latest rows under locks, whatever the snapshot of the transaction has."""
 
     def __init__(self, locking: LockingAccess) -> None:
@@ -633,7 +757,7 @@ class LatestAccess:
         return await self._locking.run_on_latest(parts, deadline)
 
 
-class PreparingAccess:
+class PreparingAccess(ShardAccess):
     """Serves one round of reads, which also prepares the transaction."""
 
     def __init__(self, locking: LockingAccess) -> None:
@@ -646,7 +770,7 @@ class PreparingAccess:
         return await self._locking.run_and_prepare(parts, deadline)
 
 
-class TxnSnapshotAccess:
+class TxnSnapshotAccess(ShardAccess):
     """Reads one snapshot together with a transaction's own writes, and takes no locks.
 
     Those writes are in the memory of the shards' leaders, so a fragment that may meet them runs as a step. A snapshot
@@ -661,6 +785,10 @@ class TxnSnapshotAccess:
     @property
     def catalog(self) -> PrivateCatalog | None:
         return self.locking.catalog
+
+    @property
+    def layer(self) -> CatalogLayer:
+        return self.locking.layer
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         self.locking.refuse_buffered(parts)

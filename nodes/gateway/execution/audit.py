@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
-from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.executor import StatementRun
 from nodes.sql.databases import database_def
 from nodes.sql.ddl.grant_changes import grant_changes
 from nodes.sql.privileges import ROLES_ENTRY, Roles
@@ -46,9 +46,7 @@ async def log_grants(txn: SchemaTxn, origin: Origin, authors: set[int], deadline
         origin = replace(origin, by=user.name)
     now_ms = gateway.host.clock_ms()
     insert = audit.insert_statement(changes, origin, datetime.fromtimestamp(now_ms / 1000, UTC), gateway.host.rng)
-    await Executor(gateway, txn.access, 0, deadline).run_with_locks(
-        [insert], now_ms * 1000, lambda bound_statements: None
-    )
+    await StatementRun(gateway, txn.access, 0, deadline).run([insert], now_ms * 1000)
 
 
 def _are_hidden(entries: list[TableDef], committed: list[TableDef]) -> bool:

@@ -101,8 +101,8 @@ class CodeRunner:
         self._reader = ScanReader(execution)
         self._runs = PostgresRuns(execution, self._rows, self._bound.is_explained)
         self._bound.discovered = self._gathered
-        access = self._reads.access
-        modes = access.modes if isinstance(access, LockingAccess) else {}
+        self._writer = writer = execution.reads.access.writer
+        modes = {} if writer is None else writer.modes
         self._discovery = Discovery(
             self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
         )
@@ -112,7 +112,7 @@ class CodeRunner:
         if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
             self._reads.log = None
         self.replay: list[Replayed] = []
-        self._lock_timeout_ms = access.session.lock_timeout_ms if isinstance(access, LockingAccess) else 0
+        self._lock_timeout_ms = 0 if writer is None else writer.session.lock_timeout_ms
         self._known: set[bytes] = set()  # the hashes of the scans that are read; `Discovery.known` may be reset to it
         # This has the rows that SKIP LOCKED could choose in the last run.
         self._unlocked: dict[int, tuple[Scan, list[bytes]]] = {}
@@ -225,8 +225,8 @@ class CodeRunner:
         """
         bound = self._bound
         gathered = self._gathered
-        access = self._reads.access
-        if bound.reads_only or gathered.unused or not isinstance(access, LockingAccess):
+        access = self._writer
+        if bound.reads_only or gathered.unused or access is None:
             return b""
         if access.catalog is not None or access.sequences:
             return b""
@@ -369,7 +369,7 @@ class CodeRunner:
     async def _finish(self, run: CodeResult) -> GatherResult:
         """Takes the run that counts: raises its error, or writes its changes and defers its triggers."""
         outcome = run.result
-        access = self._reads.access
+        access = self._writer
         # The replay will draw the values and send the notifications again.
         if self._discovery.is_replayed:
             outcome.seq_states = []
@@ -388,7 +388,7 @@ class CodeRunner:
             self._bound.drawn = ranges.blocks()
             await self._runs.conclude(outcome)
         await self._execution.write(outcome)
-        if run.events and isinstance(access, LockingAccess):
+        if run.events and access is not None:
             access.defer_events(run.events, self._gathered)
             outcome.effects.append(Effect(EffectKind.DEFERS, "", None))
         if self._plan.written and self._bound.kind == PlanKind.SELECT:
@@ -401,8 +401,8 @@ class CodeRunner:
 
     def _limit_lock_waits(self, timeout_ms: int) -> None:
         """Sets the lock timeout that the code has asked for. 0 restores that of the statement."""
-        if isinstance(access := self._reads.access, LockingAccess):
-            access.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
+        if self._writer is not None:
+            self._writer.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
         self._gathered.lock_timeout_ms = timeout_ms or self._lock_timeout_ms  # for sequences
         if self._execution.ranges is not None:
             self._execution.ranges.lock_timeout_ms = self._gathered.lock_timeout_ms
@@ -414,9 +414,9 @@ class CodeRunner:
         deadlock.
         """
         self._require_writing(request.mode != ACCESS_SHARE)
-        access = self._reads.access
+        access = self._writer
         table = request.table
-        if table is None or self._bound.is_explained or not isinstance(access, LockingAccess):
+        if table is None or self._bound.is_explained or access is None:
             return True  # a snapshot keeps its tables without a lock
         lock = request.lock_on(table)
         fragment = replace(NO_OP, tables=[(table.id, table.version)], locks=[lock])
@@ -507,9 +507,9 @@ class CodeRunner:
         takes_locks = run.chosen or run.result.dependent_reads or (self._plan.scans and reads.searches is None)
         if not (takes_locks or run.withholding_keys) or self._discovery.reads_whole_tables:
             return False
-        if not isinstance(reads.access, LockingAccess):
+        if self._writer is None:
             return False
-        preview = self._preview or self._begin_preview(reads.access)
+        preview = self._preview or self._begin_preview(self._writer)
         self._unlocked_reads = ShardReads(reads.statements, reads.access, reads.user, reads.deadline)
         self._unlocked_reads.searches = preview.snapshot
         try:

@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import msgspec
 
-from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess
+from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
 from nodes.gateway.execution.services import Services
-from nodes.sql.plan import BoundStatement, GatherStatement
+from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import OnCommit
-from txstore.errors import BadRequest, ConstraintViolation, StoreError
+from txstore.errors import ConstraintViolation, StoreError
 from txstore.protocol import notifications
 from txstore.protocol.effects import EFFECTS, Effect, EffectKind, compacted
 from txstore.protocol.requests import Result, Statement
@@ -27,35 +27,6 @@ from txstore.protocol.requests import Result, Statement
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _NOTICES = Result.__struct_fields__.index("notices")
 _EFFECTS = Result.__struct_fields__.index("effects")
-
-
-def earlier_effects(access: ShardAccess) -> list[Effect]:
-    """Returns the effects of the transaction's earlier statements that the next one must see."""
-    effects = access.effects if isinstance(access, (LockingAccess, SnapshotAccess)) else []
-    return [effect for effect in effects if effect.kind != EffectKind.NOTIFY]
-
-
-def record_effects(
-    access: ShardAccess, gathered: GatherStatement, effects: list[Effect], result: msgspec.Raw
-) -> msgspec.Raw:
-    """Keeps a statement's effects in `access`, unless its SQL session keeps them itself.
-
-    Returns the encoded `result`. If the statement comes from an SQL session, the result also carries the effects,
-    except for the notifications that the gateway will send. Raises BadRequest for pg_notify in a read without a
-    session, and TooLarge for too many bytes of notifications.
-    """
-    notifies = any(effect.kind == EffectKind.NOTIFY for effect in effects)
-    if isinstance(access, LockingAccess) and not (gathered.session and access.returns_effects):
-        access.effects = compacted(access.effects + effects)
-        if notifies:
-            notifications.check_size(sum([notifications.bytes_of(name, text) for name, text in _notified(access)]))
-            access.sender = msgspec.json.decode(gathered.session or "{}").get("pid", 0), gathered.plan.context.database
-            effects = [effect for effect in effects if effect.kind != EffectKind.NOTIFY]
-    elif notifies and not gathered.session:
-        raise BadRequest("cannot execute pg_notify in a read-only transaction", sqlstate="25006")
-    elif isinstance(access, SnapshotAccess):
-        access.effects = compacted(access.effects + effects)
-    return extended(result, [], effects) if gathered.session else result
 
 
 def extended(result: Result | msgspec.Raw, notices: list[dict[str, str]], effects: list[Effect]) -> msgspec.Raw:
@@ -70,7 +41,7 @@ def has_last_writes(gateway: Services, access: LockingAccess) -> bool:
     """Returns whether the gateway may have to write before the commit: for deferred triggers, notifications, or ON
     COMMIT DELETE ROWS.
     """
-    return bool(access.events or _notified(access) or emptying_statements(gateway, access))
+    return bool(access.events or access.notified or emptying_statements(gateway, access))
 
 
 def add_sequence_effects(error: StoreError, bound_statements: list[BoundStatement]) -> None:
@@ -89,7 +60,7 @@ def add_sequence_effects(error: StoreError, bound_statements: list[BoundStatemen
 
 async def notifying_statements(gateway: Services, access: LockingAccess, deadline: int) -> list[Statement]:
     """Returns the statements that send the transaction's notifications. It creates their table if that is missing."""
-    if not (sent := _notified(access)):
+    if not (sent := access.notified):
         return []
     if gateway.catalog.table(notifications.TABLE) is None:
         create = Statement(notifications.CREATE_TABLE, is_internal=True)
@@ -118,8 +89,3 @@ def emptying_statements(gateway: Services, access: LockingAccess) -> list[Statem
     )
     others = ", ".join([f"d{number} AS (DELETE FROM {name})" for number, name in enumerate(names[1:])])
     return [Statement(f"{others and 'WITH '}{others} DELETE FROM {name}", context=context) for name in names[:1]]
-
-
-def _notified(access: LockingAccess) -> list[tuple[str, str]]:
-    """Returns the channel and the payload of each notification that the gateway must send."""
-    return [(effect.name, effect.value or "") for effect in access.effects if effect.kind == EffectKind.NOTIFY]

@@ -7,7 +7,7 @@ statement, and returns its result and the writes that it amounts to.
                         ^                                │
                         └───── if there are new ones ────┘
 
-The rows are `in_memory`, `on_cached_tables` or `in_files` (row_set.py). The caller tries these ways in turn.
+The rows are `in_memory`, `on_cached_tables` or `in_files` (row_set.py). executor.py tries these ways in turn.
 """
 
 from __future__ import annotations
@@ -15,14 +15,12 @@ from __future__ import annotations
 import msgspec
 
 from nodes.core.limits import is_overflow
-from nodes.gateway.execution.access import LockingAccess
-from nodes.gateway.execution.inline_plans import run_inline_plan
 from nodes.gateway.execution.postgres_runs import WHOLE, Part, PostgresRuns
 from nodes.gateway.execution.result_pages import ResultPage
 from nodes.gateway.execution.row_marks import lock_chosen
-from nodes.gateway.execution.row_set import GatheredRows, may_use_cache
-from nodes.gateway.execution.scans import ScanReader, add_unions
-from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, TablePages
+from nodes.gateway.execution.row_set import GatheredRows
+from nodes.gateway.execution.scans import ScanReader
+from nodes.gateway.execution.shard_reads import Fetched, TablePages
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.client.temp_files import ReadTempFile
@@ -49,45 +47,6 @@ class _RetrySkipLocked(Exception):
         self.growth = growth
 
 
-async def run_gathered(execution: Execution) -> GatherResult:
-    """Evaluates a statement without code and writes its changes, in the first way that works: by its inline plan, or
-    in PostgreSQL with its rows in memory, in the cached tables, or in temporary files.
-
-    If the same text has been a large read before (table_cache.py), it tries the cached tables first. If its rows do
-    not fit in memory, but the shards can run it, it raises IndexUnusable.
-    """
-    gateway = execution.gateway
-    bound = execution.bound
-    reads = execution.reads
-    cache = gateway.table_cache
-    is_cacheable = may_use_cache(execution)
-    outcome = await on_cached_tables(execution) if is_cacheable and cache.was_large(bound.text) else None
-    if outcome is not None:
-        return outcome
-    is_large = False
-    try:
-        outcome = await run_inline_plan(gateway, reads, execution.context, bound, await add_unions(execution))
-        if outcome is not None:
-            execution.checks += outcome.checks
-            is_large = reads.row_count >= gateway.host.constants.table_cache_rows
-            return outcome
-        gathering = Gathering(execution)
-        outcome = await gathering.in_memory()
-        if outcome is None and bound.fragments:
-            raise IndexUnusable
-        is_large = outcome is None or reads.row_count >= gateway.host.constants.table_cache_rows
-        if outcome is None and is_cacheable and not cache.was_large(bound.text):
-            outcome = await on_cached_tables(execution)
-        if outcome is None:
-            if is_cacheable:  # the try on the cached tables may have taken another snapshot
-                await add_unions(execution)
-            outcome = await gathering.in_files()
-        return outcome
-    finally:
-        if is_large and is_cacheable:
-            cache.record_large_read(bound.text, [stored.table for stored in execution.plan.tables], reads.user)
-
-
 async def on_cached_tables(execution: Execution) -> GatherResult | None:
     """Runs the statement on this node's copies of its tables. Returns None if they cannot serve it."""
     rows = GatheredRows(execution)
@@ -112,7 +71,7 @@ class Gathering:
         try:
             if self._page is not None:
                 return await self._for_page(self._page, in_files=False)
-            if execution.plan.paged_scan < 0 or execution.bound.is_explained or not isinstance(access, LockingAccess):
+            if execution.plan.paged_scan < 0 or execution.bound.is_explained or not access.takes_locks:
                 return await self._at_once()
             with access.atomic(PAGES_SAVEPOINT):
                 return await self._write_in_pages()

@@ -1,7 +1,7 @@
 """Sends the rounds of an inline plan to the shards (nodes/sql/inline/).
 
 An *inline plan* lets the gateway's event loop evaluate a small gathered statement itself, without a worker process and
-PostgreSQL. gathering.py and the known statements try it first. It *falls back* to PostgreSQL if it fails, takes too
+PostgreSQL. executor.py and the known statements try it first. It *falls back* to PostgreSQL if it fails, takes too
 long, or meets a value that only PostgreSQL can judge.
 
 *Invariant*: a function that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
@@ -9,12 +9,10 @@ long, or meets a value that only PostgreSQL can judge.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from functools import partial
 
 import msgspec
 
-from nodes.core.txn.gateway.session import SessionState
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
@@ -70,7 +68,6 @@ async def finished_run(
     plan = None if gathered.page is not None else gathered.plan.inline_plan
     if bound.is_explained and not isinstance(plan, InlineSelect):  # it must not write, so it only searches
         plan = plan.search if isinstance(plan, InlineChange) else None
-    access = reads.access
     # Two kinds of plan do not suit a statement that searches a snapshot before it locks (isolation.py). An inline
     # SELECT cannot tell which rows FOR UPDATE has chosen, and an UPDATE by key would lock a row that the snapshot may
     # lack.
@@ -78,8 +75,8 @@ async def finished_run(
     run: PlanRun | None = None
     if isinstance(plan, InlineSelect) and not in_snapshot:
         run = await _search(reads, plan, SelectRun(plan, gathered, context))
-    elif isinstance(plan, InlineInsert) and isinstance(access, LockingAccess):
-        run = await _insert(gateway, reads, access, context, bound, gathered, plan)
+    elif isinstance(plan, InlineInsert) and (writer := reads.access.writer) is not None:
+        run = await _insert(gateway, reads, writer, context, bound, gathered, plan)
     elif isinstance(plan, InlineUpdate) and not in_snapshot:
         update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, context))
         run = None if update is None else await _try_run(reads, update)
@@ -157,7 +154,7 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
     """
     access = reads.access
     try:
-        with access.atomic(SAVEPOINT) if isinstance(access, LockingAccess) else nullcontext():
+        with access.atomic(SAVEPOINT):
             rounds = run.rounds()
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
@@ -177,10 +174,9 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
                 raise NeedsPostgres("the event loop cannot evaluate it")
     except StoreError as error:
         sqlstate = error.info.sqlstate
-        has_ended = isinstance(access, LockingAccess) and access.session.state == SessionState.DONE
         # SnapshotTooOld may only mean that an index is younger than the snapshot. The general way then scans the table.
         may_succeed = isinstance(error, (NeedsPostgres, SnapshotTooOld)) or sqlstate.startswith(VALUE_ERRORS)
-        if has_ended or sqlstate == UNIQUE_VIOLATION or not may_succeed:
+        if access.has_ended or sqlstate == UNIQUE_VIOLATION or not may_succeed:
             raise
         reads.start_over()
         return None

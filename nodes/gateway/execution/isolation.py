@@ -1,7 +1,7 @@
 """Decides how a statement of a transaction finds its rows (docs/architecture/transactions.md#isolation-levels).
 
-Under SERIALIZABLE, a statement locks all that it searches. Below that level, it locks only the rows that it changes or
-returns. There are three ways to search, and each falls back to the next:
+Under SERIALIZABLE, a statement locks all that it searches. Below that level, a plain query takes no locks, and any
+other statement locks only the rows that it changes or returns. Each of its three ways to search falls back to the next:
 
     BY_KEY ── a key names no committed row ──> IN_SNAPSHOT ── too many rows or conflicts ──> UNDER_LOCKS
 
@@ -13,23 +13,25 @@ of the other commit.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from enum import Enum, auto
-from functools import partial
 from typing import TypeVar
 
 from msgspec.structs import replace
 
-from nodes.gateway.dispatch.reads import ReadRouter
-from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
+from nodes.core.txn.messages import is_concurrent_update
+from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
+from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, InlineInsert, InlineUpdate, PlanKind
-from txstore.errors import BadRequest, ConstraintViolation, StoreError
-from txstore.protocol.requests import Isolation
+from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
+from txstore.protocol.requests import Isolation, Results
 
 MAX_SNAPSHOTS = 16  # after this many outdated ones a statement locks its ranges, so that it cannot starve
 _SAVEPOINT = "snapshot".ljust(64)  # no client can use so long a name
+_KEYS_SAVEPOINT = "keys".ljust(64)
 
 T = TypeVar("T")
 
@@ -37,6 +39,7 @@ T = TypeVar("T")
 class Search(Enum):
     """The way in which a statement finds its rows."""
 
+    WITHOUT_LOCKS = auto()  # it only reads a snapshot
     BY_KEY = auto()  # it locks the keys that it names, and gives back those whose rows it does not need
     IN_SNAPSHOT = auto()  # it reads without locks, and then locks the rows that it has chosen
     UNDER_LOCKS = auto()  # it locks all that it searches
@@ -122,15 +125,41 @@ def without_index_only_reads(gathered: GatherStatement) -> GatherStatement:
     return gathered if plan is gathered.plan else replace(gathered, plan=plan)
 
 
+async def search_by_key(
+    access: LockingAccess, bound: BoundStatement, work: Callable[[], Awaitable[Results]], deadline: int
+) -> Results:
+    """Runs `work` for a statement that names the keys of its rows, and keeps only the locks of rows that it uses.
+
+    Take `UPDATE … WHERE id IN (1, 2) AND …`, which locks both keys before it sees the rows. If it changes both, it
+    is done. If it changes none, it releases its locks. If it changes only one, it raises Restart, so that the next
+    run searches a snapshot, and locks only that row.
+    """
+    key_count = named_keys(bound)
+    access.session.probes = True
+    try:
+        with access.atomic(_KEYS_SAVEPOINT) if key_count > 1 else nullcontext():
+            results = await work()
+            if 0 < bound.row_count < key_count:
+                raise Restart(Reason.SEARCH_ABANDONED)
+    except Conflict as error:
+        if is_concurrent_update(error.info):  # the snapshot may lack that row, or have one that does not match
+            raise Restart(Reason.SEARCH_ABANDONED) from None
+        raise
+    finally:
+        access.session.probes = False
+    if key_count and not bound.row_count:
+        await access.release_statement(deadline)
+    return results
+
+
 class SnapshotSearch:
-    """Runs work that searches IN_SNAPSHOT for the transaction `access`, until the tick `deadline`."""
+    """Gives a snapshot to work that searches WITHOUT_LOCKS or IN_SNAPSHOT for the transaction `access`."""
 
     def __init__(self, reads: ReadRouter, access: LockingAccess, user: int, deadline: int) -> None:
         self._reads = reads
         self._access = access
         self._user = user
         self._deadline = deadline
-        self._outdated_snapshots = 0
 
     def begin(self) -> SnapshotAccess:
         """Returns the snapshot of the statement. Under READ COMMITTED, its first read chooses the timestamp."""
@@ -140,16 +169,25 @@ class SnapshotSearch:
         self._access.snapshot = snapshot
         return snapshot
 
-    async def run(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
-        """Runs `work`, under READ COMMITTED again and again until no row that it locks has changed since its snapshot.
+    def for_queries(self, queries: list[BoundStatement]) -> ShardAccess:
+        """Returns the access for plain queries. Afterwards, the caller must reset the transaction's `snapshot`.
 
-        `has_several_queries` is True for code and for several statements (see `_refreshed`). Raises Restart, or what
-        `work` raises. It then leaves no writes behind.
+        A query that can meet no write of its transaction is an ordinary read, and may use the cached tables.
         """
-        return await with_restarts(partial(self._search, work, has_several_queries), self._may_take_snapshot)
+        snapshot = self.begin()
+        if any(map(self._access.has_written_for, queries)):
+            return TxnSnapshotAccess(snapshot, self._access)
+        if not snapshot.ts:
+            snapshot.is_single_statement = len(queries) == 1
+            snapshot.mode = ReadMode.LATEST
+        return snapshot
 
-    async def _search(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
-        """Runs `work` once in a new snapshot, or in that of REPEATABLE READ. If it fails, its steps are undone."""
+    async def run(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
+        """Runs `work` once in a new snapshot, or in that of REPEATABLE READ. If it fails, its steps are undone.
+
+        It fails with `concurrent_update` if a row that it locks has changed since then. `has_several_queries` is True
+        for code and for several statements (see `_refreshed`).
+        """
         access = self._access
         searches = TxnSnapshotAccess(self.begin(), access)
         try:
@@ -159,15 +197,6 @@ class SnapshotSearch:
                 return await work(searches)
         finally:
             access.snapshot = None
-
-    async def _may_take_snapshot(self, reason: Reason, failure: Exception) -> bool:
-        """Returns whether the work runs again in a new snapshot (see `with_restarts`)."""
-        if reason is not Reason.ROW_CHANGED or self._access.repeatable_ts:
-            return False
-        self._outdated_snapshots += 1
-        if self._outdated_snapshots == MAX_SNAPSHOTS:
-            raise Restart(Reason.SEARCH_ABANDONED)
-        return True
 
     async def _refreshed(self, work: Awaitable[T], searches: TxnSnapshotAccess) -> T:
         """Runs `work`, and then checks that its searches would still find the same rows. It also does that before it

@@ -10,8 +10,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.gateway.execution.access import LockingAccess, TxnSnapshotAccess
-from nodes.gateway.execution.effects import earlier_effects
 from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.execution.state import Execution
 from nodes.postgres.client.temp_files import directory_of
@@ -63,11 +61,10 @@ class PostgresRuns:
         work.is_dry_run = bound.is_explained
         work.explains = explains
         work.explain_format = bound.explain_format
-        work.earlier_effects = earlier_effects(access) + part.effects
+        work.earlier_effects = access.earlier_effects() + part.effects
         work.catalog_ts = execution.catalog_ts
         work.user = execution.reads.user
-        if isinstance(access, (LockingAccess, TxnSnapshotAccess)) and access.catalog is not None:
-            work.layer = access.catalog.layer
+        work.layer = access.layer
         # In memory, a page that is too large is tried again with fewer rows.
         may_spool = gathered.may_spool and (bool(rows.directory) or not part.prior_result)
         if may_spool and bound.columns and part.is_last and not explains:
@@ -113,7 +110,7 @@ class PostgresRuns:
         execution.ranges = None
         execution.bound.effects = effects = self._part.effects + outcome.effects
         if outcome.error is not None and execution.gathered.session and not execution.bound.is_explained:
-            outcome.error.detail[EFFECTS] = earlier_effects(execution.reads.access) + effects
+            outcome.error.detail[EFFECTS] = execution.reads.access.earlier_effects() + effects
         if (stopped := stopped_statement(outcome.error)) is not None:
             stopped.drawn = ranges.blocks()
             # The next run repeats random(), but gets new secrets, such as UUIDs. Code could otherwise learn them in

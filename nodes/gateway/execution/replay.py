@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import STOPPED
@@ -60,7 +60,6 @@ async def _run_steps(
 ) -> None:
     """Plans and runs the recorded statements in order."""
     access = ddl.access
-    executor = Executor(ddl.gateway, ddl.access, ddl.user, deadline)
     # Each step inherits the settings of the client's statement, but nothing that concerns its text.
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
     plain.random_seed = NO_SEED
@@ -77,7 +76,7 @@ async def _run_steps(
             elif bound_statements[0].kind == PlanKind.DDL:
                 await ddl.run(nested, now_us, deadline)
             else:
-                await executor.run_with_locks(nested, now_us, lambda bound_statements: None, bound_statements)
+                await StatementRun(ddl.gateway, access, ddl.user, deadline).run(nested, now_us, None, bound_statements)
     except (BadRequest, ConstraintViolation) as error:
         error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
         # These classes of SQLSTATEs are bad data and violated constraints. In PostgreSQL, the code's EXCEPTION clause

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 import msgspec
 
 from nodes.core.limits import is_overflow
-from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.shard_reads import Fetched, TableScan, too_many_rows
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.table_cache import TableCopy
@@ -142,4 +141,4 @@ def may_use_cache(execution: Execution) -> bool:
     if plan.written or plan.sequences or plan.skip_locked_scans or execution.catalog_ts or bound.catalog >= 0:
         return False
     is_locking = bound.is_explained and any(scan.writes for scan in plan.scans)
-    return isinstance(execution.reads.access, SnapshotAccess) and execution.gathered.page is None and not is_locking
+    return execution.reads.access.reads_only_committed and execution.gathered.page is None and not is_locking

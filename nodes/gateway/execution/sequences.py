@@ -67,9 +67,8 @@ class SequenceAllocator:
 
     def source_for(self, access: ShardAccess) -> SequenceSource:
         """Returns what a statement with this access takes its values from."""
-        return (
-            TxnSequences(self, access, self._host) if isinstance(access, LockingAccess) and access.sequences else self
-        )
+        writer = access.writer
+        return TxnSequences(self, writer, self._host) if writer is not None and writer.sequences else self
 
     @contextmanager
     def inherit_priority(self, used: Collection[int], access: LockingAccess) -> Iterator[None]:

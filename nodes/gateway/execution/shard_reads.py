@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
-from nodes.gateway.execution.access import LatestAccess, LockingAccess, ShardAccess
+from nodes.gateway.execution.access import LatestAccess, ShardAccess
 from nodes.gateway.execution.read_log import ReadLog
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.gateway.failures.errors import table_changed
@@ -33,7 +33,7 @@ from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.moving import RowSearch
 from nodes.sql.plan import BoundStatement, IndexedTable
-from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, TableDef
+from nodes.sql.schema import CATALOG_TABLE, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.undo import CountQuery
 from txstore.errors import SnapshotTooOld, TooLarge
@@ -149,7 +149,7 @@ class ShardReads:
         self.access = access
         self.user = user
         self.deadline = deadline
-        self.estimator = Estimator(statements.table_statistics, user, isinstance(access, LockingAccess))
+        self.estimator = Estimator(statements.table_statistics, user, access.takes_locks)
         self.log: ReadLog | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
@@ -386,9 +386,9 @@ class ShardReads:
 
     async def check(self, checks: Sequence[ConstraintCheck]) -> None:
         """Raises ConstraintViolation unless all checks hold for the latest rows."""
-        if isinstance(self.access, LockingAccess):
-            self._rounds = LatestAccess(self.access)
-            checks = self.access.without_own_parents(checks)
+        if (writer := self.access.writer) is not None:
+            self._rounds = LatestAccess(writer)
+            checks = writer.without_own_parents(checks)
         try:
             await self._check(checks)
         finally:
@@ -419,14 +419,13 @@ class ShardReads:
 
     async def _check_exclusion(self, check: ConstraintCheck) -> None:
         """Has PostgreSQL compare the rows that the check of an exclusion constraint has found."""
-        catalog = self.access.catalog if isinstance(self.access, LockingAccess) else None
-        if check.read_rows and not await self.compute(CheckExclusion(check, catalog.layer if catalog else NO_LAYER)):
+        if check.read_rows and not await self.compute(CheckExclusion(check, self.access.layer)):
             raise table_changed()
 
     async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
         """Returns whether one round has shown that all checks hold. False means that they must run in the ordinary way.
 
-        That round also prepares the transaction (`Executor.check_and_prepare`), so nothing slow may follow it. It
+        That round also prepares the transaction (before_commit.py), so nothing slow may follow it. It
         therefore tries only few checks that look up parents by their primary key, and judges the rows on the event
         loop. It may raise a StoreError.
         """

@@ -10,8 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 import msgspec
 
-from nodes.gateway.execution.access import LockingAccess
-from nodes.gateway.execution.effects import record_effects
+from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.row_marks import RowMarks
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
@@ -64,10 +63,11 @@ class Execution:
             outcome = await self._verified(evaluate)
             access = self.reads.access
             if outcome.effects and not self.bound.is_explained:
-                outcome.result = record_effects(access, self.gathered, outcome.effects, outcome.result)
+                for_session = access.keep_effects(self.gathered, outcome.effects)
+                if self.gathered.session:
+                    outcome.result = extended(outcome.result, [], for_session)
             if outcome.spooled_pages:
-                if isinstance(access, LockingAccess):
-                    access.spools.append(self.spools[-1])
+                access.keep_spool(self.spools[-1])
                 self.gateway.spool.keep(self.spools.pop(), self.reads.user, outcome.spooled_pages)
             return outcome.result
         finally:
@@ -86,9 +86,8 @@ class Execution:
         await self.reads.validate_plan()  # an outdated plan may also have caused the error
         if outcome.error is not None:
             raise failure or StoreError.of(outcome.error)
-        access = self.reads.access
-        if isinstance(access, LockingAccess):
-            await self.reads.check(access.defer(self.checks, self.gathered))
+        if due := self.reads.access.defer(self.checks, self.gathered):
+            await self.reads.check(due)
         bound.row_count = outcome.row_count
         has_wrong_count = bound.expect_rows >= 0 and bound.expect_rows != outcome.row_count
         if has_wrong_count and not bound.is_explained:
@@ -114,11 +113,10 @@ class Execution:
 
     def inherit_priority(self) -> AbstractContextManager[None]:
         """Returns a context in which the statement's sequences have the priority of its transaction (sequences.py)."""
-        access = self.reads.access
         ids = [sequence.id for sequence, _ in self.plan.sequences]
-        if not ids or not isinstance(access, LockingAccess):
+        if not ids or (writer := self.reads.access.writer) is None:
             return nullcontext()
-        return self.gateway.sequences.inherit_priority(ids, access)
+        return self.gateway.sequences.inherit_priority(ids, writer)
 
     async def sequence_ranges(self) -> SequenceRanges:
         """Returns the values of sequences for the evaluation, and takes them if this is the first call.

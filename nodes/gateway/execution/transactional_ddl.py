@@ -17,7 +17,7 @@ from nodes.gateway.execution.audit import log_grants
 from nodes.gateway.execution.ddl.changer import SchemaChanger, ddl_request
 from nodes.gateway.execution.ddl.online import OnlineChange
 from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
-from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.services import Services
 from nodes.sql.ddl.planner import DdlPlan, Fill
 from nodes.sql.plan import BoundStatement
@@ -114,9 +114,7 @@ class TransactionalDdl:
             insert = schema_log.insert_statement(
                 database, plan.planned.catalog_version, plan.planned.change.version, logged
             )
-            await Executor(self.gateway, self.access, 0, deadline).run_with_locks(
-                [insert], now_us, lambda bound_statements: None
-            )
+            await StatementRun(self.gateway, self.access, 0, deadline).run([insert], now_us)
         return plan
 
     async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:
@@ -124,8 +122,9 @@ class TransactionalDdl:
         if fill.before:
             await self._change([replace(statement, sql=fill.before)], now_us, deadline)
         insert = replace(statement, sql=fill.insert, context=fill.context, is_internal=False, settings=None)
-        executor = Executor(self.gateway, self.access, self.user, deadline)
-        results = await executor.run_with_locks([insert], now_us, self.on_planned)
+        results = await StatementRun(self.gateway, self.access, self.user, deadline).run(
+            [insert], now_us, self.on_planned
+        )
         (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(results), type=list[Result])
         if fill.after:
             await self._change([replace(statement, sql=fill.after)], now_us, deadline)

@@ -6,7 +6,6 @@ from functools import partial
 
 import msgspec
 
-from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.shard_reads import TableScan
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
@@ -21,7 +20,7 @@ async def judge_undo(execution: Execution) -> GatherResult:
     """Reads the changed rows, and then those that their constraints concern. A transaction keeps their locks."""
     reads = execution.reads
     gathered = execution.gathered
-    for_update = msgspec.structs.replace(execution.context, writes=isinstance(reads.access, LockingAccess), max_rows=0)
+    for_update = msgspec.structs.replace(execution.context, writes=reads.access.takes_locks, max_rows=0)
     (present,) = await reads.fetch([await reads.compute(LocateChanged(for_update, gathered))])
     task = JudgeRows(execution.context, gathered, present.packed, is_preview=not for_update.writes)
     judgement: Judgement = await evaluate(reads, task, partial(_supply_values, execution, task))
@@ -50,10 +49,10 @@ async def _supply_values(execution: Execution, task: JudgeRows, outcome: Judgeme
 
 async def _draw(execution: Execution, draws: Draws) -> dict[int, SequenceState]:
     """Returns the state of each column's sequence before the values that it takes. A preview takes none."""
-    access = execution.reads.access
+    access = execution.reads.access.writer
     allocator = execution.gateway.sequences
     deadline = execution.reads.deadline
-    if not isinstance(access, LockingAccess):
+    if access is None:
         return {at: await allocator.take(sequence, 0, deadline, 0) for at, sequence in draws.sequences.items()}
     with allocator.inherit_priority([sequence.id for sequence in draws.sequences.values()], access):
         return {
@@ -63,8 +62,8 @@ async def _draw(execution: Execution, draws: Draws) -> dict[int, SequenceState]:
 
 async def undo_rows(execution: Execution) -> GatherResult:
     """Writes the old versions of rows, and leaves the checks of their constraints to the commit."""
-    access = execution.reads.access
-    assert isinstance(access, LockingAccess), "a write runs under locks"
+    access = execution.reads.access.writer
+    assert access is not None, "a write runs under locks"
     outcome: GatherResult = await evaluate(execution.reads, UndoRows(execution.context, execution.gathered))
     await execution.reads.write(outcome.steps)
     access.defer_to_commit(outcome.checks)  # a later statement may bring back a parent, or remove a child

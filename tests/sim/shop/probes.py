@@ -5,8 +5,8 @@ from __future__ import annotations
 from nodes.core.txn.gateway.attempt import Attempt
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.steps import StepRunner
+from nodes.gateway.execution import before_commit
 from nodes.gateway.execution.access import SnapshotAccess
-from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
@@ -21,7 +21,7 @@ _before(ScanReader, "gather_page")(lambda self, pages: _if(any(pages.after.value
 _after(EvaluateGathered, "run")(
     lambda self, result, evaluator: _if(result.dependent_reads, "rows read that changes concern")
 )
-_before(Executor, "check")(lambda self, *_: _if(self._access.deferred, "constraint checked at the commit"))
+_before(before_commit, "check")(lambda gateway, access, *_: _if(access.deferred, "constraint checked at the commit"))
 _before(Attempt, "start")(lambda self: _if(self.has_all_votes, "constraint checked by the prepare"))
 _before(Participant, "wait")(lambda self, active: _if(active.prepares, "tentative prepare met a lock"))
 _before(StepRunner, "on_unprepared")(lambda self, txn: iter(["tentative prepare taken back"]))
