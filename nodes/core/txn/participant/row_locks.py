@@ -14,7 +14,7 @@ No lock protects the rows while a worker searches them for SKIP LOCKED. So every
 for writing during the search is skipped, as if it were still locked.
 
 *Invariant*: each returned row is the last committed version or this transaction's own. It is locked, unless the
-fragment only reads the free rows, and defers their locks (nodes/gateway/execution/gathering.py).
+fragment only reads the free rows, and defers their locks (nodes/gateway/execution/row_marks.py).
 *Left out*: rows that the plan locks by their full keys, which work as in any other statement.
 """
 
