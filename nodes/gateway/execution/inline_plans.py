@@ -9,6 +9,7 @@ long, or meets a value that only PostgreSQL can judge.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 
 import msgspec
@@ -154,7 +155,7 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
     """
     access = reads.access
     try:
-        with access.atomic(SAVEPOINT):
+        with access.atomic(SAVEPOINT) if access.takes_locks else nullcontext():
             rounds = run.rounds()
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
