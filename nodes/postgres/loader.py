@@ -1,7 +1,8 @@
 """Moves rows into the embedded database's tables, and reads them back together with their index entries.
 
-Rows go in by COPY, and come back by a SELECT that also computes their keys in the store's indexes. A table without a
-usable primary key has a *hidden key* in the store. PostgreSQL does not have that column, so it is put back here.
+Rows go in by COPY, or by a prepared INSERT if they are few, because a pipeline can have no COPY. They come back by a
+SELECT that also computes their keys in the store's indexes. A table without a usable primary key has a *hidden key* in
+the store. PostgreSQL does not have that column, so it is put back here.
 
 A table's *rules* are its CHECKs, its domains and its indexes. A stored row may break one: its CHECK may depend on the
 date or the time zone, or it may be too long for an index that never saw it. COPY always applies the rules. So callers
@@ -15,6 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
@@ -22,22 +24,25 @@ import msgspec
 from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import PostgresConnection, Result
+from nodes.postgres.client.prepared import Command
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import IndexedTable
-from nodes.sql.routines import has_triggers
-from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TableDef
+from nodes.sql.routines import has_index_with_code, has_triggers, is_checked_by_routine
+from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
 from nodes.sql.values.types import may_be_unreadable
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.lexer import tokenize
 from txstore.protocol.quoting import quote, quote_literal
 from txstore.protocol.requests import TimeSettings, Value
 from txstore.protocol.roles import ADMIN
 from txstore.protocol.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
+MAX_CACHED_TABLES = 512  # the statements for so many tables are kept
 
 OWN_ROLE_SQL = "CALL pg_catalog.txstore_become('txstore')"  # ends the role of a client, or of a table's owner
 STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")  # stored texts have these settings, whatever the session's
@@ -67,9 +72,14 @@ def set_clock_sql(now_us: int, session: str, statement_us: int = 0) -> str:
     `now_us` is the time of the transaction, and `statement_us` that of the statement, in microseconds. `session` is
     JSON, as in `Statement`.
     """
-    now, statement = (datetimes.timestamptz_to_text(time_us) for time_us in (now_us, max(now_us, statement_us)))
+    now, statement = clock_texts(now_us, statement_us)
     times = f"SET LOCAL txstore.now = '{now}'; SET LOCAL txstore.statement_time = '{statement}'"
     return f"{times}; SET LOCAL txstore.session = {quote_literal(session or '{}')}"
+
+
+def clock_texts(now_us: int, statement_us: int) -> list[str | None]:
+    """Returns the values of the settings txstore.now and txstore.statement_time."""
+    return [datetimes.timestamptz_to_text(time_us) for time_us in (now_us, max(now_us, statement_us))]
 
 
 def time_settings_sql(times: TimeSettings) -> str:
@@ -157,6 +167,66 @@ def copy_in(
     return script + analyze, data.encode()
 
 
+def has_insert_trigger(entries: Catalog, table: TableDef) -> bool:
+    """Returns whether loading rows may fire one of the table's triggers."""
+    parts = entries.parts(table) if entries.has_code else []
+    return any(part.kind == EntryKind.TRIGGER and "INSERT" in part.script.upper() for part in parts)
+
+
+def takes_inserts(entries: Catalog, table: TableDef) -> bool:
+    """Returns whether `insert_rows` can fill the table, and `select_all_sql` read it, without running a user's code
+    and without any preparation.
+    """
+    if table.is_materialized_view or table.calls_routine or not table.loaded_columns or entries.staged(table):
+        return False
+    if has_insert_trigger(entries, table) or any(map(_may_run_code, entries.indexes(table))):
+        return False
+    return not is_checked_by_routine(entries, table) and not has_index_with_code(entries, table)
+
+
+def insert_rows(table: TableDef, rows: Sequence[Row]) -> Command:
+    """Returns the command that fills in the rows. The table must be one that `takes_inserts`.
+
+    Its parameter is an array of the table's row type. So the values pass the same input functions as with COPY.
+    """
+    sql, fields = _insertion(table)
+    records = [
+        ",".join(["" if (value := row[position]) is None else to_field(value) for position, to_field in fields])
+        for row in rows
+    ]
+    return Command(sql, ('{"(' + ')","('.join(records) + ')"}',))
+
+
+@lru_cache(maxsize=MAX_CACHED_TABLES)
+def _insertion(table: TableDef) -> tuple[str, list[tuple[int, Callable[[Value], str]]]]:
+    """Returns the statement of `insert_rows`, and the position and the printer of each field of its records."""
+    loaded = table.loaded_columns
+    columns = ", ".join([quote(table.columns[position].name) for position in loaded])
+    # Without its schema, the type of a table such as `line` would be the built-in one.
+    row_type = table.sql_name if len(tokenize(table.sql_name)) > 1 else f"public.{table.sql_name}"
+    rows = f"SELECT {columns} FROM pg_catalog.unnest($1::{row_type}[])"
+    fields = [(at, _field_printer(table.columns[at].type) if at in loaded else _as_null) for at in table.visible]
+    return f"INSERT INTO {table.sql_name} ({columns}) OVERRIDING SYSTEM VALUE {rows}", fields
+
+
+def _field_printer(type: str) -> Callable[[Value], str]:
+    """Returns the function that prints a value as a field of a record, which is a quoted element of an array."""
+    to_text: Callable[[Value], str] = types.printer(type)
+    if _needs_no_escapes(type):
+        return to_text
+    # The record doubles backslashes and quotes, and the array puts a backslash before each of these.
+    return lambda value: '\\"' + to_text(value).replace("\\", "\\\\\\\\").replace('"', '\\"\\"') + '\\"'
+
+
+def _as_null(value: Value) -> str:
+    return ""
+
+
+def _needs_no_escapes(type: str) -> bool:
+    """Returns whether the texts of this type are never empty, and have no character that COPY or a record escapes."""
+    return type in types.NATIVE.values() and type not in (*types.TEXTS, BYTEA)
+
+
 def analyze_sql(sql_name: str) -> str:
     """Returns the statements that analyse a table's columns, but not its objects of CREATE STATISTICS. They must run
     in one transaction.
@@ -185,23 +255,29 @@ def as_table(table: TableDef, statement: str, sql_name: str = "") -> str:
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
     """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
-    positions = [
-        position for position in table.visible if re.match(OBJECT_ID_TYPES, table.columns[position].type.lower())
-    ]
+    positions, of_users_types = _naming_columns(table)
     identifiers = {
         short_name for position in positions for row in rows for short_name in identifiers_in(row[position] or "")
     }
-    for position in [
-        position for position in table.visible if _has_identifier_field(entries, table.columns[position].type)
-    ]:
+    for position in [at for at in of_users_types if _has_identifier_field(entries, table.columns[at].type)]:
         pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[position] or "")}  # each level adds quotes
         identifiers |= pieces | identifiers_in(" ".join(pieces))
-    return entries.mentioned(identifiers)
+    return entries.mentioned(identifiers) if identifiers else []
+
+
+@lru_cache(maxsize=MAX_CACHED_TABLES)
+def _naming_columns(table: TableDef) -> tuple[list[int], list[int]]:
+    """Returns the positions of the columns of a type such as REGCLASS, and of those of a user's type."""
+    columns = {position: table.columns[position].type for position in table.visible}
+    return (
+        [position for position, type in columns.items() if re.match(OBJECT_ID_TYPES, type.lower())],
+        [position for position, type in columns.items() if not types.is_built_in(type)],
+    )
 
 
 def _has_identifier_field(entries: Catalog, type: str) -> bool:
     """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
-    parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.dependencies)
+    parts = closure(entries.mentioned(identifiers_in(type)), entries.dependencies)
     return any(re.search(rf" {OBJECT_ID_TYPES}\b", entry.script) for entry in parts)
 
 
@@ -293,8 +369,7 @@ def refusing_virtual_errors(tables: list[TableDef]) -> Iterator[None]:
 def _printed(type: str, values: list[Value]) -> list[str]:
     """Returns the values of one column in the text format of COPY."""
     to_text: Callable[[Value], str] = types.printer(type)
-    # The texts of these types never need escapes.
-    if type in types.NATIVE.values() and type not in (*types.TEXTS, BYTEA):
+    if _needs_no_escapes(type):
         return ["\\N" if value is None else to_text(value) for value in values]
     texts = [value if value is None else to_text(value) for value in values]
     return [
@@ -309,10 +384,15 @@ def select_all_sql(table: TableDef, index_defs: Sequence[TableDef], clauses: str
     """Returns the query for all rows of the table, each with its ctid and its keys in these indexes. `clauses` follow
     its FROM. If the keys need the table's owner, a second statement ends that role.
     """
+    return then_own_role(f"{_select_from(table, tuple(index_defs))} {clauses}", index_defs)
+
+
+@lru_cache(maxsize=MAX_CACHED_TABLES)
+def _select_from(table: TableDef, index_defs: tuple[TableDef, ...]) -> str:
     items = selected_items(table, index_defs)
     if any(map(_may_run_code, index_defs)):
         items = _computed_as_owner(table, items)
-    return then_own_role(f"SELECT {', '.join(items)} FROM {table.sql_name} {clauses}", index_defs)
+    return f"SELECT {', '.join(items)} FROM {table.sql_name}"
 
 
 def then_own_role(statement: str, index_defs: Sequence[TableDef]) -> str:

@@ -180,6 +180,7 @@ class _WorkerState:
             self.plans = PlanCache(WORKER_CACHE_BYTES)
             self._planned_for = source
         if database.revision is not catalog.revision:
+            database.connection.prepared.drop_all()
             with self.maintenance():
                 is_usable = database.sync(catalog.entries, catalog.changed_since(database.revision))
             if not is_usable:

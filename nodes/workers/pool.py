@@ -47,6 +47,7 @@ from nodes.core.work import CorruptionDetected, Evaluate, ReadRows, WorkCallback
 from nodes.fairness import HEAVY_S, WorkerUsage
 from nodes.storage.sqlite.split import CopySlots
 from nodes.workers.fork_server import ForkServer
+from nodes.workers.kept_plans import SentPlans
 from nodes.workers.priority import EXITED, SLEEPING, PostgresBackend, ProcessHandle
 from nodes.workers.tasks import (
     BackendConnected,
@@ -173,6 +174,7 @@ class Worker(asyncio.Protocol):
         self.slept_s = 0.0  # during the current task
         self.timer: asyncio.TimerHandle | None = None  # polls it when it is busy, and stops it when it is idle
         self._pool = pool
+        self._plans = SentPlans()
         self._processes: list[ProcessHandle] = []  # its own process, and then the backend that it uses, if any
         self._cpu_s = self._maintenance_s = 0.0  # CPU seconds of the current task, and of maintenance within it
         self._backends: dict[int, PostgresBackend] = {}  # by pid; one for each database that it has served lately
@@ -205,6 +207,8 @@ class Worker(asyncio.Protocol):
             elif isinstance(reply, BrokenEntries):
                 self._pool.broken_entries |= {(id, version): text for id, version, text in reply.entries}
             elif not self._is_stopped:
+                if reply.has_failed:
+                    self._plans.clear()
                 self._pool.on_result(self, reply)
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -265,7 +269,7 @@ class Worker(asyncio.Protocol):
         self.slept_s = self._cpu_s = self._maintenance_s = 0.0
         self.apply_priority()
         assert self._transport is not None, "a worker must be connected before it gets a task"
-        self._transport.write(task_frame(pending.task))
+        self._transport.write(task_frame(self._plans.shortened(pending.task)))
 
     def cpu_s(self) -> float:
         """Books the CPU time since the last call, and returns the seconds that the current task is charged so far."""

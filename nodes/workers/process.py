@@ -22,6 +22,7 @@ from nodes.postgres.worker import process
 from nodes.resources import GcTrigger
 from nodes.sql.values.functions import close_scratch_connection
 from nodes.storage.sqlite.view import StoreView
+from nodes.workers.kept_plans import ReceivedPlans
 from nodes.workers.tasks import (
     BackendConnected,
     BrokenEntries,
@@ -77,9 +78,16 @@ class TaskRunner:
     def __init__(self) -> None:
         self._views: OrderedDict[str, StoreView] = OrderedDict()  # by path, least recently used first
         self._task_bytes = 0  # since SQLite's connections were last closed
+        self._plans = ReceivedPlans()
 
     def run(self, body: bytes) -> TaskResult:
         """Runs an encoded WorkerTask. Every error becomes an answer, so a failing task does not end the worker."""
+        result = self._answer(body)
+        if result.has_failed:
+            self._plans.clear()
+        return result
+
+    def _answer(self, body: bytes) -> TaskResult:
         try:
             value = _encode(self._execute(tasks.decode(body)))
             if len(value) > MAX_RESULT_BYTES:
@@ -112,6 +120,7 @@ class TaskRunner:
         close_scratch_connection()
 
     def _execute(self, task: WorkerTask) -> Any:
+        self._plans.complete(task)
         evaluator: Any = self._view(task.path) if task.path else None
         return task.work.run(evaluator)
 

@@ -130,7 +130,9 @@ decode_rows: Callable[[msgspec.Raw], list[ShardRows]] = msgspec.msgpack.Decoder(
 
 
 class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
-    """Asks for `work` on the store at `path`, which is "" if no store is needed."""
+    """Asks for `work` on the store at `path`, which is "" if no store is needed. The worker first drops the
+    `forgotten_plans` (kept_plans.py).
+    """
 
     path: str
     work: (
@@ -144,6 +146,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics
         | BuildTokenQueries | LimitCandidates | CountOwnResults
     )  # fmt: skip
+    forgotten_plans: list[int] = []
 
 
 class WorkerReady(msgspec.Struct, array_like=True, tag="ready"):
@@ -184,6 +187,10 @@ class TaskResult(msgspec.Struct, array_like=True, tag="answer"):
     value: msgspec.Raw = NO_RESULT
     error: ErrorInfo | None = None
     damage: str = ""
+
+    @property
+    def has_failed(self) -> bool:
+        return self.error is not None or bool(self.damage)
 
 
 tasks: Codec[Any] = Codec(WorkerTask)

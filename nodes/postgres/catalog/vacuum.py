@@ -11,13 +11,18 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 
 from nodes.postgres.client.connection import PostgresConnection
-from txstore.protocol.quoting import quote_literal
+from nodes.postgres.client.prepared import Command
 
-MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
+# Every scan has to skip the rows that were rolled back. A table that was analysed (loader.py) must exceed this number,
+# so that it loses its statistics.
+MAX_DEAD_ROWS = 500
 MAX_DEAD_ENTRIES = 300  # after about this many changes of PostgreSQL's catalogs, they are vacuumed
 ROLE_VACUUM_TRANSACTIONS = 200  # each leaves dead memberships (`txstore_lend_role`); so many are vacuumed together
 # Loading and DDL leave dead rows in these catalogs.
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
+# Without statistics, PostgreSQL plans as it does for a new table.
+_CLEAR_STATISTICS = """SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class
+    JOIN pg_namespace AS n ON n.oid = relnamespace WHERE pg_class.oid = $1::regclass"""
 
 
 class Vacuum:
@@ -48,24 +53,25 @@ class Vacuum:
         """
         self._dead_rows.update(filled or {})
         self._dead_entries += 10 if filled is None else 0
+        statements = []
         for name in [name for name in filled or () if self._dead_rows[name] > MAX_DEAD_ROWS]:
             del self._dead_rows[name]
             self._dead_entries += 1
-            self._connection.send(f"CALL txstore_shrink({quote_literal(name)})")
-            self._connection.send(f"VACUUM {name}")
-            # Without statistics, PostgreSQL plans as it does for a new table.
-            self._connection.send(
-                "SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class JOIN pg_namespace AS n"
-                f" ON n.oid = relnamespace WHERE pg_class.oid = {quote_literal(name)}::regclass"
-            )
+            statements += [
+                Command("CALL txstore_shrink($1)", (name,)),
+                _vacuum(name),
+                Command(_CLEAR_STATISTICS, (name,)),
+            ]
         if self._dead_entries > MAX_DEAD_ENTRIES:
             self._dead_entries = 0
             self._is_vacuuming = True
-            self._connection.send(f"VACUUM {_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded")
+            statements.append(_vacuum(f"{_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded"))
         self._transactions += self._connection.is_watched
         if self._transactions > ROLE_VACUUM_TRANSACTIONS:  # all workers share this catalog, so none may wait for it
             self._transactions = 0
-            self._connection.send("VACUUM (SKIP_LOCKED, TRUNCATE false) pg_auth_members")
+            statements.append(_vacuum("pg_auth_members", ", SKIP_LOCKED, TRUNCATE false"))
+        if statements:
+            self._connection.send_each(statements)
 
     def count_dead_entries(self, count: int) -> None:
         """Counts changes of PostgreSQL's catalogs that will be rolled back, towards the next VACUUM."""
@@ -77,3 +83,8 @@ class Vacuum:
             self._is_vacuuming = False
             with self._maintenance():
                 self._connection.run("")
+
+
+def _vacuum(tables: str, options: str = "") -> Command:
+    """Returns a VACUUM that skips the search for the database's oldest transaction, which reads all of pg_class."""
+    return Command(f"VACUUM (SKIP_DATABASE_STATS{options}) {tables}", scope=None)

@@ -7,6 +7,8 @@ mark survives a worker that is killed.
 
 PostgreSQL's notices carry more than messages for the client: the trees of statements, and the reports of our functions
 in setup/. The connection passes them on to the sandbox, or collects them.
+
+A request is either a script (`run`) or a pipeline of prepared statements (`fetch`, and prepared.py).
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import re
 import select
 import signal
 import time
+from collections import deque
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
@@ -33,6 +36,7 @@ from psycopg.pq import DiagnosticField, ExecStatus
 from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres.client import sandbox
 from nodes.postgres.client.builds import explained, refuse_missing_locale
+from nodes.postgres.client.prepared import Command, PreparedStatements
 from nodes.postgres.client.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
 from nodes.sql.schema import Locale
 from nodes.sql.values.engine_literals import literal
@@ -60,6 +64,7 @@ MAX_WARNINGS = 100
 DROP_TIMEOUT_MS = 2_000
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
+MEMORY_CHECK_S = 0.05  # how often `is_bloated` looks at most
 MAX_DATABASES = 48  # beyond this many, unused ones are dropped; an empty one takes 8 MB of disk
 MAX_BACKEND_BYTES = 200 << 20  # see `is_bloated`
 COLLATIONS_DATABASE = "collations"  # see catalog/collations.py
@@ -151,6 +156,7 @@ class PostgresConnection:
         self.database = database
         self.row_count = 0  # of the last `stream`
         self._check_at = 0.0  # when the disk space is checked next
+        self._measure_at = 0.0  # when `is_bloated` looks next
         self._database_id = 0  # the next query may already need it for `_check_space`
         self._database_id = int(self.rows(_DATABASE_ID)[0][0])
 
@@ -158,6 +164,11 @@ class PostgresConnection:
         self._connection = connection
         connection.notice_handler = self._on_notice
         self.pid = connection.backend_pid
+        self.prepared = PreparedStatements()
+        # These describe the running pipeline. In `_unread`, None stands for preparing or closing a statement.
+        self._unread: deque[Command | None] = deque()
+        self._unconfirmed: list[Command] = []  # it prepares these, unless it fails
+        self._syncs = 0  # its synchronization points that have not been read
         self._readable = select.poll()
         self._readable.register(connection.socket, select.POLLIN)
 
@@ -295,6 +306,79 @@ class PostgresConnection:
         """Sends statements that run no code of users, without waiting. The next call skips their results."""
         self._begin(self._connection.send_query, script.encode())
 
+    def send_each(self, statements: Sequence[Command]) -> None:
+        """Works like `send`, but no two of the statements share an implicit transaction, as VACUUM requires."""
+        self._begin(self._send_pipeline, [[statement] for statement in statements])
+        self._unread.clear()
+
+    def fetch(self, commands: Sequence[Command]) -> list[Result]:
+        """Runs our own commands in one round trip, and returns the results that have columns. If they are the next
+        ones that were sent ahead, it only reads their results.
+        """
+        if list(itertools.islice(filter(None, self._unread), len(commands))) != list(commands):
+            self.send_ahead(commands)
+        results = []
+        for command in commands:
+            self._advance_to(command)
+            results += [result for result in self._results() if result.status == ExecStatus.TUPLES_OK]
+        return results
+
+    def send_ahead(self, commands: Sequence[Command]) -> None:
+        """Starts the commands without waiting. `fetch` and `receive` then read their results in order. Any other
+        request skips the remaining results, and an error skips the remaining commands.
+        """
+        self._begin(self._send_pipeline, [commands])
+
+    def _send_pipeline(self, groups: Sequence[Sequence[Command]]) -> None:
+        """Sends each group of commands, followed by a synchronization point."""
+        connection = self._connection
+        connection.enter_pipeline_mode()
+        while self.prepared.dropped:
+            connection.send_close_prepared(self.prepared.dropped.pop())
+            self._unread.append(None)
+        for group in groups:
+            for command in group:
+                self._send_command(command)
+            connection.pipeline_sync()
+            self._syncs += 1
+
+    def _send_command(self, command: Command) -> None:
+        connection = self._connection
+        values = _encoded(command.params)
+        if command.scope is None:
+            connection.send_query_params(command.sql.encode(), values)
+        else:
+            if (name := self.prepared.name_of(command)) is None:
+                name = self.prepared.add(command)
+                connection.send_prepare(name, command.sql.encode())
+                self._unconfirmed.append(command)
+                self._unread.append(None)
+            connection.send_query_prepared(name, values)
+        self._unread.append(command)
+
+    def _advance_to(self, command: Command) -> None:
+        """Reads what comes before the results of this command, which must be the next one of the pipeline."""
+        while (unread := self._unread.popleft()) is None:
+            list(self._results())
+        assert unread == command, "the results of a pipeline are read in order"
+
+    def _give_up_pipeline(self) -> None:
+        """Notes that a command has failed, so that PostgreSQL skips the later ones."""
+        self._unread.clear()
+        self.prepared.drop(self._unconfirmed)
+
+    def _skip_results(self) -> None:
+        """Waits until the last request has ended, and discards its remaining results."""
+        connection = self._connection
+        while (result := connection.get_result()) is not None or (self._syncs and self.is_open):
+            if result is not None and result.status == ExecStatus.PIPELINE_SYNC:
+                self._syncs -= 1
+            elif result is not None and result.status == ExecStatus.FATAL_ERROR:
+                self._give_up_pipeline()
+        connection.exit_pipeline_mode()
+        self._unread.clear()
+        self._unconfirmed.clear()
+
     def describe(self, sql: str) -> Result:
         """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns."""
         self._begin(self._connection.send_prepare, b"", sql.encode())
@@ -318,8 +402,15 @@ class PostgresConnection:
 
     def stream(self, sql: str, params: Sequence[str | None], chunk_rows: int = CHUNK_ROWS) -> Iterator[Cells]:
         """Runs a client's statement, and yields its rows in chunks. A caller that stops early must `close`."""
-        values = [None if value is None else value.encode() for value in params]
-        self._begin(self._connection.send_query_params, sql.encode(), values)
+        self._begin(self._connection.send_query_params, sql.encode(), _encoded(params))
+        return self._chunks(chunk_rows)
+
+    def receive(self, command: Command, chunk_rows: int = CHUNK_ROWS) -> Iterator[Cells]:
+        """Works like `stream` for a client's statement that is the next command that was sent ahead."""
+        self._advance_to(command)
+        return self._chunks(chunk_rows)
+
+    def _chunks(self, chunk_rows: int) -> Iterator[Cells]:
         self._connection.set_chunked_rows_mode(chunk_rows)
         count = 0
         try:
@@ -338,7 +429,10 @@ class PostgresConnection:
     @property
     def is_bloated(self) -> bool:
         """Returns whether the server's process keeps much memory. Some of its caches never shrink, such as that of
-        time zones, so one user could leave nothing for the next."""
+        time zones, so one user could leave nothing for the next. It cannot grow by much within MEMORY_CHECK_S."""
+        if (now := time.monotonic()) < self._measure_at:
+            return False
+        self._measure_at = now + MEMORY_CHECK_S
         try:
             return bool(_process(self.pid).memory_info().data > MAX_BACKEND_BYTES)
         except OSError, psutil.Error:
@@ -348,8 +442,7 @@ class PostgresConnection:
         """Discards the results of an earlier `send`, and calls this function of libpq to start a request."""
         self._check_sandbox()
         try:
-            while self._connection.get_result() is not None:
-                pass
+            self._skip_results()
             self._check_at = time.monotonic() + SPACE_CHECK_S
             send(*arguments)  # type: ignore[operator]
         except psycopg.OperationalError as error:
@@ -373,6 +466,7 @@ class PostgresConnection:
         except psycopg.OperationalError as error:
             raise _lost() from error
         if failure is not None:
+            self._give_up_pipeline()
             if not self.is_open:
                 raise _lost()
             raise explained(_error_of(failure, self.routines, self.store_database), self.missing_extensions)
@@ -412,6 +506,10 @@ class PostgresConnection:
                 self.close()
                 raise
             self._check_at = time.monotonic() + SPACE_CHECK_S
+
+
+def _encoded(params: Sequence[str | None]) -> list[bytes | None]:
+    return [None if value is None else value.encode() for value in params]
 
 
 def size_of(row: list[bytes | None]) -> int:

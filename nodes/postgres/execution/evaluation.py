@@ -7,6 +7,9 @@ more rows. It returns the changes as *steps*, which the gateway sends to the sha
 for the rows that the changes may concern although they were not gathered, such as those with which ON CONFLICT
 collides, and the children of a deleted row. loader.py explains *hidden keys* and a table's *rules*.
 
+With few rows, all steps up to the comparison are one pipeline of prepared statements, and so take one round trip. Many
+rows need COPY and ANALYZE instead, and code needs a look at each step's outcome. These run as scripts.
+
 A result that is too large for one answer is *spooled*: its later pages go to temporary files.
 See docs/architecture/sql.md#gathered-statements.
 """
@@ -14,30 +17,34 @@ See docs/architecture/sql.md#gathered-statements.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
+from functools import cached_property, lru_cache
 from itertools import chain
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
+from nodes.lru import LruCache
 from nodes.postgres import loader
 from nodes.postgres.catalog import public_schema
 from nodes.postgres.catalog.bodies import written_body
 from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.catalog.privileges import as_json
-from nodes.postgres.catalog.rewriting import time_parameter
+from nodes.postgres.catalog.rewriting import mentions_relative_time, time_parameter
 from nodes.postgres.client.connection import (
     CHUNK_ROWS,
     MAX_WARNINGS,
     Cells,
     PostgresLost,
     Result,
+    cells,
     result_too_large,
     size_of,
 )
+from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.loader import report_damage
 from nodes.postgres.planning import permission_checks, time_input
@@ -54,7 +61,7 @@ from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
-from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef
+from nodes.sql.schema import NO_LAYER, ROUTINES, CatalogLayer, SequenceState, TableDef
 from nodes.sql.sequences import definition_of
 from nodes.sql.text import uses_name
 from nodes.sql.values import types
@@ -63,12 +70,16 @@ from txstore.protocol.effects import Effect
 from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.quoting import quote, quote_literal
-from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column
+from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column, Value
 from txstore.protocol.requests import Result as StatementResult
 
 # A statement with more changes is evaluated by external.py.
 MAX_CHANGED_ROWS = 50_000
 MAX_CHANGED_BYTES = 5 * MAX_ROW_BYTES // 2
+
+MAX_PIPELINED_BYTES = 1 << 20  # of the packed rows; escaping may multiply them
+MAX_GENERIC_ARRAY_CHARACTERS = 500
+PREPARED_PLANS_BYTES = 1 << 20
 
 # These limit a page of a spooled result.
 SPOOL_ROWS = 20_000
@@ -78,6 +89,23 @@ MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the e
 ROW_CELLS = 4  # a row by itself costs as much as this many cells
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)  # these show the bodies of routines
 _UNTOUCHED = "WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
+_BEGIN = "BEGIN; SET CONSTRAINTS ALL DEFERRED"
+
+_result_parser: Callable[[str], Callable[[str], Value]] = lru_cache(maxsize=256)(types.result_parser)
+
+
+class PreparedPlan(NamedTuple):
+    """Holds what an evaluation has found out about a plan that can run as a pipeline. Its entries are loaded.
+
+    That is true while the connection's prepared statements have this `generation`. `enter` are the commands that come
+    last before the client's text.
+    """
+
+    generation: object
+    enter: tuple[Command, ...]
+
+
+_prepared_plans = LruCache[int, PreparedPlan](PREPARED_PLANS_BYTES)  # by `EvaluateGathered.plan_id`
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -146,6 +174,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     explain_format: ExplainFormat = ExplainFormat.TEXT
     random_key: bytes = b""  # is secret, and makes the random values of all runs
     clock_readings: list[int] = []  # of an earlier run; this one gets them again
+    plan_id: int = 0  # is the same for a worker's tasks with the same plan, unless it is 0 (workers/kept_plans.py)
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         plan = self.gathered.plan
@@ -156,7 +185,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
             return with_database(
                 evaluator,
                 self.catalog_ts,
-                lambda database: Evaluation(database, self).run(),
+                lambda database: Evaluation(database, self, may_pipeline=True).run(),
                 self.layer,
                 self.gathered.plan.context,
             )
@@ -171,7 +200,7 @@ class Evaluation:
 
     chunk_rows = CHUNK_ROWS
 
-    def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
+    def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered, may_pipeline: bool = False) -> None:
         self._database = database
         self._work = work
         self._plan = work.gathered.plan
@@ -179,10 +208,21 @@ class Evaluation:
         self._rows = [
             rows.unpack(stored.table, packed) for stored, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
-        self._identifiers = text.identifiers_in(self._plan.sql)
         self._replaces_time_input = self._plan.time_input != TimeInput.NONE
         self._spooled_pages = 0
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
+        self._may_pipeline = may_pipeline
+        self._prepared: PreparedPlan | None = None  # unless the run uses scripts
+        self._is_repeated = False  # this worker has run the plan before
+        self._statement: Command | None = None  # the client's, if it was sent with the rows
+        self._has_left = False  # the transaction has left the client's context for good
+        # These are the rows before the statement: of each scan with SKIP LOCKED, and of each marked table.
+        self._free_rows: list[Result] = []
+        self._marked_rows: list[Result] = []
+
+    @cached_property
+    def _identifiers(self) -> set[str]:
+        return text.identifiers_in(self._plan.sql)
 
     def run(self) -> GatherResult:
         """Runs the statement, and rolls back. The statement's own error is returned in the result. Raises PostgresLost,
@@ -213,17 +253,12 @@ class Evaluation:
             return GatherResult(is_stale=True)
         if any(map(database.entries.table, self._work.gathered.absent)):
             return GatherResult(is_stale=True)
-        foreign_keys = [
-            database.entries.by_name[reference.key.name] for reference in plan.references if reference.detail.has_action
-        ]
-        self._load([*filter(None, entries), *foreign_keys, *database.referenced(self._identifiers)])
-        database.refuse_broken([*filter(None, entries), *foreign_keys])
+        self._prepare(list(filter(None, entries)))
         filled = {
             stored.table.sql_name: len(table_rows) for stored, table_rows in zip(plan.tables, self._rows, strict=True)
         }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
         refuse_other_sessions([stored.table for stored in plan.tables], plan.context)
-        database.vacuum.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
         database.connection.effects.clear()
         database.connection.clock_readings.clear()
         try:
@@ -242,11 +277,58 @@ class Evaluation:
         outcome.spooled_pages = self._spooled_pages
         outcome.clock_readings = list(database.connection.clock_readings)
         if plan.sequences and before is not None and database.connection.is_open:
-            outcome.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
+            outcome.seq_states = outcome.seq_states or read_sequences(database, self._sequences)
             outcome.effects += effects.of_sequences(database.connection, plan, outcome.seq_states)
         if outcome.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
             self._find_conflicts(outcome, filled)
         return outcome
+
+    @property
+    def _sequences(self) -> list[TableDef]:
+        return [sequence for sequence, _ in self._plan.sequences]
+
+    def _prepare(self, entries: list[TableDef]) -> None:
+        """Loads the plan's `entries` and all else that it needs, and decides whether the run is a pipeline."""
+        database = self._database
+        plan = self._plan
+        plan_id = self._work.plan_id
+        prepared = _prepared_plans.get(plan_id)
+        self._is_repeated = prepared is not None and prepared.generation is database.connection.prepared.generation
+        if not self._is_repeated:
+            acting = [reference.key.name for reference in plan.references if reference.detail.has_action]
+            needed = [*entries, *[database.entries.by_name[name] for name in acting]]
+            self._load([*needed, *database.referenced(self._identifiers)])
+            database.refuse_broken(needed)
+            database.vacuum.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
+            prepared = None
+            if self._may_pipeline and self._is_plain():
+                script = self._enter_sql()
+                prepared = PreparedPlan(database.connection.prepared.generation, commands_of(script))
+                if plan_id:
+                    _prepared_plans.put(plan_id, prepared, 500 + len(script))
+        self._prepared = prepared if self._may_pipeline and prepared is not None and self._fits_pipeline() else None
+
+    def _is_plain(self) -> bool:
+        """Returns whether the plan runs no code, and needs no change of PostgreSQL's catalogs."""
+        plan = self._plan
+        entries = self._database.entries
+        if plan.runs_code or plan.time_input != TimeInput.NONE or plan.context.refilled or self._database.broken:
+            return False
+        if plan.reads_catalogs or plan.reads_estimates or self._may_read_catalogs() or self._may_read_bodies():
+            return False
+        return all(loader.takes_inserts(entries, stored.table) for stored in plan.tables)
+
+    def _fits_pipeline(self) -> bool:
+        """Returns whether the rows of this run are few, and its parameters are known before it begins (`_params`)."""
+        work = self._work
+        if work.gathered.cluster_rows or max(map(len, self._rows), default=0) > loader.ANALYSED_ROWS:
+            return False
+        if sum([len(piece) for packed in work.rows for piece in packed]) > MAX_PIPELINED_BYTES:
+            return False
+        return not any(
+            value and type not in (*types.TEXTS, *types.JSONS) and mentions_relative_time(value)
+            for type, value in self._typed_texts
+        )
 
     def _load(self, entries: list[TableDef]) -> None:
         self._database.load(entries)
@@ -274,6 +356,7 @@ class Evaluation:
         """
         connection = self._database.connection
         reads = list[ReadPlan]()
+        self._prepared = None
         try:
             self._fill()
             leave(self._database, self._plan.times)
@@ -301,10 +384,15 @@ class Evaluation:
             self._database.roll_back()
         return reads
 
+    @cached_property
+    def _typed_texts(self) -> list[tuple[str, str | None]]:
+        """Returns the type and the text of each parameter."""
+        values = zip(self._plan.parameters, self._work.gathered.values, strict=False)
+        return [(type, None if value is None else types.printer(type)(value)) for type, value in values]
+
     def _params(self) -> list[str | None]:
         """Returns the statement's parameters as texts for PostgreSQL."""
-        values = zip(self._plan.parameters, self._work.gathered.values, strict=False)
-        texts = [(type, None if value is None else types.printer(type)(value)) for type, value in values]
+        texts = self._typed_texts
         if self._replaces_time_input:
             return [value for _, value in texts]
         return [value and time_parameter(self._database.connection, type, value) for type, value in texts]
@@ -313,21 +401,44 @@ class Evaluation:
         """Runs the statement on the filled tables, and collects its result, effects, locks and changes. `before` has
         the earlier rows of the written tables.
         """
-        work = self._work
-        unlocked = self._unlocked()
-        tracked = work.marked_tables
-        filled = self._select_all(tracked, "")
-        options = "COSTS OFF" if work.explain_format == ExplainFormat.TEXT else "FORMAT JSON"
-        sql = f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
-        outcome = self._result(sql)
+        outcome = self._result(self._statement_sql())
         outcome.effects = effects.reported(self._database.connection, self._plan)
-        self._add_locked(outcome, unlocked)
-        if tracked:
-            outcome.touched = self._touched(tracked, filled)
+        if self._reads_back:
+            self._leave()
+        self._add_locked(outcome, self._free_rows)
+        if self._marked_rows:
+            outcome.touched = self._touched(self._work.marked_tables, self._marked_rows)
         if self._written:
-            leave(self._database, self._plan.times)
             self._add_changes(outcome, before)
+        if self._prepared is not None and self._plan.sequences and self._has_left:
+            outcome.seq_states = read_sequences(self._database, self._sequences)
         return outcome
+
+    def _statement_sql(self) -> str:
+        work = self._work
+        options = "COSTS OFF" if work.explain_format == ExplainFormat.TEXT else "FORMAT JSON"
+        return f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
+
+    @property
+    def _reads_back(self) -> bool:
+        """Returns whether tables are read after the statement."""
+        return bool(self._written or self._work.marked_tables or self._skipping_tables)
+
+    @cached_property
+    def _skipping_tables(self) -> list[int]:
+        """Returns the table of each scan with SKIP LOCKED."""
+        return [scan.table for scan in self._plan.skip_locked_scans]
+
+    def _leave(self) -> None:
+        """Leaves the client's context for the rest of the transaction, unless that has happened already."""
+        if not self._has_left:
+            self._run_own(commands_of(leave_sql(self._database, self._plan.times)))
+            self._has_left = True
+
+    def _run_own(self, commands: Sequence[Command]) -> list[Result]:
+        """Runs our own commands, or reads their results if they were sent ahead. Returns those that have columns."""
+        connection = self._database.connection
+        return connection.run(script_of(commands)) if self._prepared is None else connection.fetch(commands)
 
     def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
         """Adds the steps that write the statement's changes, and the reads and checks that these need."""
@@ -337,19 +448,20 @@ class Evaluation:
         outcome.checks = changes.checks(context, self._plan, changed)
         outcome.steps = encoded_steps(context, list(changed.values()), self._plan.shown_keys)
 
-    def _unlocked(self) -> list[Result]:
-        """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
-        return self._select_all([scan.table for scan in self._plan.skip_locked_scans], _UNTOUCHED)
+    def _queries_of(self, tables: list[int], where: str = "") -> list[Command]:
+        """Returns the queries for the rows of these tables that match `where`."""
+        return [Command(loader.select_all_sql(self._plan.tables[at].table, [], where)) for at in tables]
 
     def _select_all(self, tables: list[int], where: str) -> list[Result]:
-        """Reads the rows of these tables that match `where`, under the server's settings, and then returns to the
-        client's.
+        """Reads the rows of these tables that match `where`, under the server's settings. It then returns to the
+        client's, unless it had left these already.
         """
-        if not tables:
-            return []
-        script = [leave_sql(self._database, self._plan.times)]
-        script += [loader.select_all_sql(self._plan.tables[at].table, [], where) for at in tables]
-        return self._database.connection.run("; ".join([*script, enter_sql(self._database, self._plan.times)]))
+        queries = self._queries_of(tables, where)
+        if not queries or self._has_left:
+            return self._run_own(queries) if queries else []
+        times = self._plan.times
+        script = [leave_sql(self._database, times), script_of(queries), enter_sql(self._database, times)]
+        return self._database.connection.run("; ".join(script))
 
     def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
         """Returns the packed rows that the statement has changed or locked, for each of these tables. `filled` has all
@@ -369,10 +481,11 @@ class Evaluation:
         return by_table
 
     def _add_locked(self, outcome: GatherResult, free: list[Result]) -> None:
-        """Adds the rows that SKIP LOCKED has chosen, with the reads that lock them on the shards. `free` is what
-        `_unlocked` returned before the statement.
+        """Adds the rows that SKIP LOCKED has chosen, with the reads that lock them on the shards. `free` has the
+        rows of these scans' tables from before the statement.
         """
-        for scan, before, after in zip(self._plan.skip_locked_scans, free, self._unlocked(), strict=True):
+        unlocked = self._select_all(self._skipping_tables, _UNTOUCHED)
+        for scan, before, after in zip(self._plan.skip_locked_scans, free, unlocked, strict=True):
             table = self._plan.tables[scan.table].table
             locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
             if table.has_hidden_key:
@@ -398,13 +511,15 @@ class Evaluation:
         a stored row, or if they would run a user's code.
         """
         entries = self._database.entries
-        runs_code = any(routines.is_checked_by_routine(entries, stored.table) for stored in self._plan.tables)
-        if not runs_code:
+        self._has_left = False
+        tables = [stored.table for stored in self._plan.tables]
+        if self._prepared is not None or not any(routines.is_checked_by_routine(entries, table) for table in tables):
             try:
                 return self._try_to_fill(suspends=False)
             except BadRequest, ConstraintViolation, NotSupported, TooLarge:
                 if not self._database.connection.is_open:
                     raise
+        self._prepared = None
         self._database.roll_back()
         for at, stored in enumerate(self._plan.tables):
             for batch in self._batches(at):
@@ -425,6 +540,58 @@ class Evaluation:
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         """Makes one attempt of `_fill`, which `suspends` the rules or not."""
+        queries = [Command(loader.select_all_sql(stored.table, stored.indexes)) for stored in self._written]
+        queries += self._queries_of([*self._skipping_tables, *self._work.marked_tables])
+        if self._prepared is None:
+            results = self._fill_by_script(queries, suspends)
+        else:
+            results = self._fill_by_pipeline(queries, self._prepared)
+        in_order = iter(results)
+        before = [next(in_order) for _ in self._written]
+        self._free_rows = [next(in_order) for _ in self._skipping_tables]
+        self._marked_rows = [next(in_order) for _ in self._work.marked_tables]
+        return before
+
+    def _fill_by_pipeline(self, queries: list[Command], prepared: PreparedPlan) -> list[Result]:
+        """Fills the tables, and returns the results of the `queries` on them. It also sends the statement, and the
+        commands that follow it, so that the later steps only read their results.
+        """
+        connection = self._database.connection
+        plan = self._plan
+        commands = [*commands_of(_BEGIN)]
+        commands += [
+            loader.insert_rows(stored.table, table_rows)
+            for stored, table_rows in zip(plan.tables, self._rows, strict=True)
+            if table_rows
+        ]
+        commands += [*queries, *self._session_commands(), *prepared.enter]
+        self._statement = Command(self._statement_sql(), tuple(self._params()), self._statement_scope())
+        connection.send_ahead([*commands, self._statement, *self._commands_after()])
+        return connection.fetch(commands)
+
+    def _statement_scope(self) -> int | None:
+        """Returns the scope in which the client's text is prepared, or None if this run must be planned for its values.
+
+        A plan's id stands for its role and its settings. A generic plan searches an array from its start for each row.
+        """
+        if not self._is_repeated or not self._plan.may_be_generic or self._work.explains:
+            return None
+        for type, value in self._typed_texts:
+            if value is None or (type.endswith("[]") and len(value) > MAX_GENERIC_ARRAY_CHARACTERS):
+                return None
+        return self._work.plan_id
+
+    def _commands_after(self) -> list[Command]:
+        """Returns the commands that `_execute` will run after the statement, if these are known in advance."""
+        if self._plan.has_effects or not self._reads_back:
+            return []
+        commands = [*commands_of(leave_sql(self._database, self._plan.times))]
+        commands += self._queries_of([*self._skipping_tables, *self._work.marked_tables], _UNTOUCHED)
+        commands += self._changes_queries() if self._written else []
+        return [*commands, _sequences_query(self._sequences)] if self._plan.sequences else commands
+
+    def _fill_by_script(self, queries: list[Command], suspends: bool) -> list[Result]:
+        """Fills the tables by COPY, and returns the results of the `queries` on them."""
         plan = self._plan
         fills = [
             loader.copy_in(
@@ -436,9 +603,13 @@ class Evaluation:
         script = [self._begin_sql()]
         script += [loader.suspend_rules_sql(stored.table for stored in plan.tables)] if suspends else []
         copies = [statement for statement, _ in fills]
-        filled = [stored.table for stored, table_rows in zip(plan.tables, self._rows, strict=True) if table_rows]
-        script += copies if suspends else loader.without_triggers(self._database, filled, copies)
-        script += [loader.select_all_sql(stored.table, stored.indexes) for stored in self._written]
+        firing = [
+            stored.table
+            for stored, table_rows in zip(plan.tables, self._rows, strict=True)
+            if table_rows and loader.has_insert_trigger(self._database.entries, stored.table)
+        ]
+        script += copies if suspends else loader.without_triggers(self._database, firing, copies)
+        script.append(script_of(queries))
         script += [self._resume_sql() if suspends else "", self._session_sql()]
         return self._database.connection.run("; ".join(script), [data for _, data in fills])
 
@@ -447,7 +618,7 @@ class Evaluation:
         building.
         """
         staged = self._database.staged_indexes_sql(stored.table for stored in self._written)
-        return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
+        return f"{_BEGIN}; {staged}"
 
     def _resume_sql(self, skipped: str = "'{}'") -> str:
         plan = self._plan
@@ -460,11 +631,7 @@ class Evaluation:
         """
         plan = self._plan
         work = self._work
-        session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
-        now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
-        script = [loader.set_clock_sql(now_us, session, work.gathered.statement_us)]
-        script += [effects.begin_sql(work.is_dry_run), *effects.cluster_rows_sql(plan, work.gathered.cluster_rows)]
-        script += [self._random_sql(), self._bodies_sql()]
+        script = [script_of(self._session_commands()), self._bodies_sql()]
         script += [time_input.REPLACE_SQL] if self._replaces_time_input else []
         self._database.vacuum.count_dead_entries(int(self._replaces_time_input))
         # The sizes in pg_class would reveal the loaded rows. `database` is "" for a worker's ordinary database.
@@ -474,10 +641,34 @@ class Evaluation:
         if estimates := effects.estimates_sql(work.gathered):
             self._database.vacuum.count_dead_entries(len(self._database.entries.by_name))
             script += estimates
-        script += (
-            [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
-        )
-        script += ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
+        return "; ".join([*script, self._enter_sql()])
+
+    def _session_commands(self) -> list[Command]:
+        """Returns the commands that give this run its sequences, its clock, its session and its random values.
+
+        All runs of a statement get the same random values and times. The results of random() give its seed away, so
+        that comes from another part of the key than the other values. See
+        docs/architecture/sql.md#functions-and-triggers.
+        """
+        plan = self._plan
+        work = self._work
+        session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
+        now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
+        seed = str(int.from_bytes(work.random_key[:8]) / 2**64)
+        values = *loader.clock_texts(now_us, work.gathered.statement_us), session, seed, str(work.is_dry_run)
+        commands = _set_sequences(self._sequences, work.seq_states) if plan.sequences else []
+        commands.append(Command("CALL pg_catalog.txstore_begin_statement($1, $2, $3, $4, $5)", values))
+        commands += map(Command, effects.cluster_rows_sql(plan, work.gathered.cluster_rows))
+        if plan.runs_code or plan.resolves_conflicts or plan.has_effects:
+            readings = ",".join(map(str, work.clock_readings))
+            commands.append(Command("CALL pg_catalog.txstore_set_random_key($1)", (f"\\x{work.random_key[8:].hex()}",)))
+            commands.append(Command("CALL pg_catalog.txstore_replay_clock($1)", (f"{{{readings}}}",)))
+        return commands
+
+    def _enter_sql(self) -> str:
+        """Returns the last statements before the client's text, which depend only on the plan and the catalog."""
+        plan = self._plan
+        script = ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
         if plan.context.temp_schema and plan.runs_code:
             script += [f"CALL txstore_search_temp_schema({quote_literal(plan.context.temp_schema)})"]
         script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
@@ -492,23 +683,13 @@ class Evaluation:
     def _may_read_catalogs(self) -> bool:
         return self._database.reads_catalogs(self._identifiers, self._used_entries())
 
-    def _random_sql(self) -> str:
-        """Returns the statements that give all runs of this statement the same random values and times.
-
-        The results of random() give its seed away, so that comes from another part of the key than the other values.
-        See docs/architecture/sql.md#functions-and-triggers.
-        """
-        key = self._work.random_key
-        seed = f"SET seed = {int.from_bytes(key[:8]) / 2**64}"
-        if not (self._plan.runs_code or self._plan.resolves_conflicts or self._plan.has_effects):
-            return seed
-        clock = f"CALL txstore_replay_clock(ARRAY{self._work.clock_readings}::int8[])"
-        return f"{seed}; CALL txstore_set_random_key('\\x{key[8:].hex()}'); {clock}"
+    def _may_read_bodies(self) -> bool:
+        return self._database.entries.has_code and any(uses_name(sql, _BODY_COLUMNS) for sql in self._texts())
 
     def _bodies_sql(self) -> str:
         """Returns the statement that shows a query the bodies of routines as they were written, or else ""."""
         database = self._database
-        if not database.entries.has_code or not any(uses_name(sql, _BODY_COLUMNS) for sql in self._texts()):
+        if not self._may_read_bodies():
             return ""
         entries = {id: database.entry_of(id) for id, obj in database.objects.by_id().items() if obj.kind in ROUTINES}
         bodies = {id: body for id, entry in entries.items() if entry and (body := written_body(entry.script))}
@@ -548,7 +729,11 @@ class Evaluation:
         is_spooled = self._work.spool is not None
         page: Cells = []
         total = 0
-        for row in chain.from_iterable(connection.stream(sql, self._params(), self.chunk_rows)):
+        if self._prepared is not None and self._statement is not None:
+            chunks = connection.receive(self._statement, self.chunk_rows)
+        else:
+            chunks = connection.stream(sql, self._params(), self.chunk_rows)
+        for row in chain.from_iterable(chunks):
             size = size_of(row)
             if is_spooled and page and (len(page) >= SPOOL_ROWS or total + size > SPOOL_BYTES):
                 yield page, True
@@ -576,19 +761,22 @@ class Evaluation:
         `next_page` is the number of the spooled page that follows, or 0.
         """
         work = self._work
-        kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
-        parsers = [types.result_parser(kind) for kind in kinds]
         result = (
             msgspec.msgpack.decode(work.prior_result, type=StatementResult)
             if work.prior_result
             else StatementResult(list(work.columns))
         )
-        result.rows += [
-            [None if cell is None else parse(cell.decode()) for parse, cell in zip(parsers, row, strict=True)]
-            for row in returned
-        ]
+        if work.explains or work.as_text:
+            result.rows += [[None if cell is None else cell.decode() for cell in row] for row in returned]
+        else:
+            parsers = [_result_parser(column.type) for column in work.columns]
+            result.rows += [
+                [None if cell is None else parse(cell.decode()) for parse, cell in zip(parsers, row, strict=True)]
+                for row in returned
+            ]
         result.row_count += count
-        if self._could_spool and len(result.rows) * (ROW_CELLS + len(kinds)) > MAX_UNSPOOLED_CELLS:
+        width = 1 if work.explains else len(work.columns)
+        if self._could_spool and len(result.rows) * (ROW_CELLS + width) > MAX_UNSPOOLED_CELLS:
             raise self._too_large()
         if self._plan.reads_catalogs:
             result.notices = [_left_out_notice(self._database, name) for name in self._database.broken][:MAX_WARNINGS]
@@ -599,27 +787,32 @@ class Evaluation:
             raise self._too_large()
         return GatherResult(msgspec.Raw(encoded), result.row_count)
 
+    @property
+    def _max_compared_rows(self) -> int:
+        return MAX_CHANGED_ROWS + max(map(len, self._rows))
+
+    def _changes_queries(self) -> list[Command]:
+        """Returns the queries for the rows of the written tables, and last the one whether they have any."""
+        names = [stored.table.sql_name for stored in self._written]
+        sizes = " + ".join(  # a bare `t` would mean a column of that name
+            f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {name} AS t)" for name in names
+        )
+        # If the tables are too large, this condition makes PostgreSQL send no rows at all, so that they never reach our
+        # memory. A pipeline has the same limit for all runs, so that they share its prepared statements.
+        limit = self._max_compared_rows if self._prepared is None else MAX_CHANGED_ROWS + loader.ANALYSED_ROWS
+        clauses = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES} LIMIT {limit}"
+        queries = [loader.select_all_sql(stored.table, stored.indexes, clauses) for stored in self._written]
+        has_rows = " OR ".join([f"EXISTS (SELECT FROM {name})" for name in names])
+        return [*map(Command, queries), Command(f"SELECT {has_rows}")]
+
     def _changes(self, before: list[Result]) -> Deltas:
         """Returns what the statement has changed in the written tables and their indexes, compared with the rows
         `before`. Raises TooLarge if that is too much for memory.
         """
-        connection = self._database.connection
-        sizes = " + ".join(  # a bare `t` would mean a column of that name
-            f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {stored.table.sql_name} AS t)"
-            for stored in self._written
-        )
-        limit = MAX_CHANGED_ROWS + max(map(len, self._rows))
-        # If the tables are too large, this condition makes PostgreSQL send no rows at all, so that they never reach our
-        # memory.
-        guard = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES}"
-        queries = [
-            loader.select_all_sql(stored.table, stored.indexes, f"{guard} LIMIT {limit}") for stored in self._written
-        ]
         with loader.refusing_virtual_errors([stored.table for stored in self._written]):
-            after = connection.run("; ".join(queries))
-        # If no query has rows, the tables are either empty or too large.
-        size = 0 if any(result.ntuples for result in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
-        if size > MAX_CHANGED_BYTES or any(result.ntuples >= limit for result in after):
+            *after, has_rows = self._run_own(self._changes_queries())
+        counts = [result.ntuples for result in after]
+        if (has_rows.get_value(0, 0) == b"t" and not any(counts)) or max(counts) >= self._max_compared_rows:
             raise _too_many_changes()
         deltas: Deltas = {}
         self._added = 0
@@ -643,7 +836,10 @@ class Evaluation:
         new_rows = [fetched.row for fetched in added]
         loader.refuse_new_names(entries, table, new_rows, loader.named_in(entries, table, gathered))
         loader.refuse_unreadable(self._database.connection, table)
-        updates = loader.updated_rows(self._database.connection, table, removed, added)
+        if len(removed) == len(added) == 1 and not (self._plan.may_replace_rows or self._plan.runs_code):
+            updates = [(removed[0].row, added[0].row)]  # the statement cannot both delete and insert
+        else:
+            updates = loader.updated_rows(self._database.connection, table, removed, added)
         if table.has_hidden_key:
             loader.restore_hidden_keys(table, removed, gathered)
             loader.assign_hidden_keys(table, added, key_prefix)
@@ -738,23 +934,29 @@ def _too_many_changes() -> TooLarge:
 def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) -> str:
     """Returns the statements that give the sequences these states, and mark all sequences as unused."""
     # DISCARD SEQUENCES at the end makes `read_sequences` see only the values that are drawn afterwards.
-    script = []
+    return script_of([*_set_sequences(sequences, states), Command("DISCARD SEQUENCES")])
+
+
+def _set_sequences(sequences: list[TableDef], states: list[SequenceState]) -> list[Command]:
+    commands = []
     for sequence, state in zip(sequences, states, strict=True):
         definition = definition_of(sequence)
         # A stored value may be out of range, because version 0.3.0 did not check it against new limits.
         clamped = min(max(state.last_value, definition.min_value), definition.max_value)
-        script.append(f"SELECT setval({quote_literal(sequence.sql_name)}, {clamped}, {state.is_called})")
-    return "; ".join([*script, "DISCARD SEQUENCES"])
+        values = sequence.sql_name, str(clamped), str(state.is_called)
+        commands.append(Command("SELECT pg_catalog.setval($1, $2, $3)", values))
+    return commands
 
 
 def read_sequences(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
     """Returns the state of each sequence. None stands for one that is marked as called, and has given out no value
     since its `set_sequences_sql`.
     """
+    (result,) = database.connection.fetch([_sequences_query(sequences)])
+    return [SequenceState(int(last), is_called == b"t") if last else None for last, is_called in cells(result)]
+
+
+def _sequences_query(sequences: list[TableDef]) -> Command:
     state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
     state += " FROM pg_get_sequence_data({0})"
-    query = " UNION ALL ".join(state.format(quote_literal(sequence.sql_name)) for sequence in sequences)
-    return [
-        SequenceState(int(last), is_called == "t") if last else None
-        for last, is_called in database.connection.rows(query)
-    ]
+    return Command(" UNION ALL ".join(state.format(quote_literal(sequence.sql_name)) for sequence in sequences))

@@ -21,7 +21,6 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import Result
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, encoded_steps
-from nodes.postgres.session.context import leave
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
@@ -139,13 +138,9 @@ class ExternalEvaluation(Evaluation):
         """Asks for the whole written tables, instead of the rows that may conflict."""
         outcome.needed_tables = {stored.table.id for stored in self._written}
 
-    def _unlocked(self) -> list[Result]:
-        return []
-
     def _add_locked(self, outcome: GatherResult, free: list[Result]) -> None:
         """Writes the rows that SKIP LOCKED has chosen to files. They are locked, so their `xmax` is not 0."""
         for scan in self._plan.skip_locked_scans:
-            leave(self._database, self._plan.times)  # the client's search path may find another table
             table = self._plan.tables[scan.table].table
             for batch in self._batches(scan.table):
                 ctids = [

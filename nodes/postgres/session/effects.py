@@ -54,11 +54,6 @@ _decode_report = msgspec.json.Decoder(tuple[int, tuple[str, str, str | None]]).d
 _KINDS = {kind.value: kind for kind in EffectKind}
 
 
-def begin_sql(is_dry_run: bool) -> str:
-    """Returns the statements that begin the counting of effects. In a dry run, every advisory lock counts as free."""
-    return f"SET LOCAL txstore.effects = 0; DISCARD SEQUENCES{'; SET LOCAL txstore.dry_run = on' * is_dry_run}"
-
-
 def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]:
     """Returns the statements that give the statistics views their rows (setup/63-statistics.sql).
 

@@ -1,0 +1,37 @@
+"""A worker gets each plan once, and keeps no more of them than the node knows of."""
+
+from __future__ import annotations
+
+import pytest
+
+from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.plan import GatherPlan, GatherStatement
+from nodes.sql.shard_map import ShardMap
+from nodes.workers import kept_plans
+from nodes.workers.kept_plans import ReceivedPlans, SentPlans
+from nodes.workers.tasks import WorkerTask, tasks
+from txstore.protocol.requests import Column
+
+TEXT_BYTES = 10_000
+PLANS = [GatherPlan(str(number) * TEXT_BYTES, []) for number in range(3)]
+COLUMNS = (Column("a", "INT"),)
+
+
+def has_sent_plan(sent: SentPlans, received: ReceivedPlans, plan: GatherPlan) -> bool:
+    work = EvaluateGathered(ReadContext(0, ShardMap(1)), GatherStatement(plan, [7], []), COLUMNS, [], [], b"")
+    encoded = tasks.encode(sent.shortened(WorkerTask("", work)))
+    task = tasks.decode(encoded)
+    received.complete(task)
+    assert (task.work.gathered, task.work.columns) == (work.gathered, COLUMNS)
+    assert work.gathered.plan is plan
+    return len(encoded) > TEXT_BYTES
+
+
+def test_a_plan_travels_again_only_after_it_was_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(kept_plans, "MAX_KEPT_BYTES", 5 * TEXT_BYTES // 2)
+    sent = SentPlans()
+    received = ReceivedPlans()
+    was_sent = [has_sent_plan(sent, received, PLANS[number]) for number in (0, 1, 0, 2, 0, 1, 1)]
+    assert was_sent == [True, True, False, True, False, True, False]
+    assert len(received) == 2
