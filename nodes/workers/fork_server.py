@@ -23,7 +23,6 @@ from nodes.constants import Constants
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.server.process import PostgresServer
 from nodes.resources import set_batch_scheduling
-from nodes.workers.priority import NICENESS
 from nodes.workers.process import serve
 
 RESTART_DELAY_S = 0.1  # the pause before a new supervisor starts
@@ -81,7 +80,6 @@ class ForkServer:
 def _run(channel: socket.socket, server: PostgresServer) -> None:
     """Runs the fork server process, and never returns."""
     os.setpgrp()  # the workers join this group, so that one signal kills them all
-    os.nice(NICENESS)
     set_batch_scheduling(True)
     set_process_name(FORK_SERVER_NAME)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a worker's exit status

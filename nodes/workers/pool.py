@@ -5,10 +5,11 @@ shard, and one for all other tasks, so that the user's own scans do not hold up 
 fewest busy workers gets the next one. On a tie, the least usage wins. By its recent usage (nodes/fairness.py), a flow
 is *heavy* or *light*, and a light one is *interactive* if all its latest tasks were short.
 
-A worker starts with almost the node's priority, so that short statements stay fast on a busy machine. A heavy flow gets
-*background* workers instead, which have the lowest priority. A task that turns out to be *long* moves its worker to the
-background, which cannot be undone. If enough long tasks run already, it is stopped and waits for one of them to end. No
-task has side effects, so it can start again. A cancelled or late task gets a moment to end, and then it is killed.
+A short task is a client's request, so a worker starts with the node's priority. Once a task is not short, the worker's
+backend *yields* to the node, until an interactive flow gets that worker. A heavy flow gets *background* workers, which
+have the lowest priority. A task that turns out to be *long* moves its worker to the background, which cannot be undone.
+If enough long tasks run already, it is stopped and waits for one of them to end. No task has side effects, so it can
+start again. A cancelled or late task gets a moment to end, and then it is killed.
 
 Many users could keep all workers busy with tasks that are not yet known to be long. So under *contention*, when several
 users have tasks, only a few such *foreground* tasks run at once, and they count as long sooner. If background workers
@@ -44,7 +45,7 @@ import msgspec
 
 from nodes.core.limits import STATEMENT_TIMEOUT
 from nodes.core.work import CorruptionDetected, Evaluate, ReadRows, WorkCallback
-from nodes.fairness import HEAVY_S, WorkerUsage
+from nodes.fairness import HEAVY_S, INTERACTIVE_S, WorkerUsage
 from nodes.storage.sqlite.split import CopySlots
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.kept_plans import SentPlans
@@ -170,6 +171,7 @@ class Worker(asyncio.Protocol):
     def __init__(self, pool: WorkerPool, is_background: bool) -> None:
         self.pending: PendingTask | None = None
         self.priority = Priority.BACKGROUND if is_background else Priority.NORMAL
+        self.is_yielding = False  # its backend has a lower priority than the node, which can rise again
         self.since = 0.0  # when it became idle or busy, on the loop's clock
         self.slept_s = 0.0  # during the current task
         self.timer: asyncio.TimerHandle | None = None  # polls it when it is busy, and stops it when it is idle
@@ -287,6 +289,9 @@ class Worker(asyncio.Protocol):
                 process.lower_priority()
             elif self.priority is Priority.DEMOTED:
                 process.demote()
+                process.set_yielding(True)
+            else:
+                process.set_yielding(self.is_yielding)
 
     def set_sched_idle(self) -> None:
         for process in self._processes:
@@ -374,6 +379,8 @@ class WorkerPool:
             self._set_timer(worker, POLL_INTERVAL_S, self._poll_worker)
             if worker.priority is Priority.NORMAL and self._demotes(queue.flow):
                 worker.priority = Priority.DEMOTED
+            if worker.is_yielding and self._usage.is_interactive(queue.flow):
+                worker.is_yielding = False
             worker.work(pending)
         for is_background in (False, True) if self._waiting else ():
             wanted = sum(
@@ -517,6 +524,7 @@ class WorkerPool:
             self._postpone(worker, pending)
             return
         pending.is_slow |= becomes_slow
+        worker.is_yielding |= worker.cpu_s() > INTERACTIVE_S
         worker.apply_priority()
         if worker.is_background:
             busy_in_background = sum(other.is_background and other.pending is not None for other in self._workers)

@@ -19,8 +19,7 @@ import psutil
 
 from nodes.pidfd import pidfd_open, pidfd_send_signal
 
-NICENESS = 5  # of workers and the embedded PostgreSQL, so that they leave the node a good share of the CPU
-SESSION_NICENESS = 10  # of a backend's session, which as a group competes with the node's whole session
+SESSION_NICENESS = 10  # of a backend's session once its task is not short; it competes with the node's whole session
 CONTENDED_NICENESS = 12  # of a demoted worker
 MAX_NICENESS = 19  # of a background worker
 # On a host that other programs keep busy, set this environment variable. Busy workers then keep their priority.
@@ -44,8 +43,7 @@ class ProcessHandle:
         self.is_sched_idle = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
         self._keeps_priority = bool(os.environ.get(KEEP_PRIORITY))
-        with suppress(OSError):
-            self._set_session_priority(SESSION_NICENESS)
+        self._is_yielding = False  # its session has SESSION_NICENESS
 
     def cpu_delta_s(self) -> float:
         """Returns the CPU seconds since the last call."""
@@ -61,6 +59,15 @@ class ProcessHandle:
             self._process = self._process or psutil.Process(self.pid)
             return str(self._process.status())
         return EXITED
+
+    def set_yielding(self, is_yielding: bool) -> None:
+        """Gives the process's session SESSION_NICENESS, or the usual priority again, which unlike that of a process
+        needs no root. Linux may refuse it for the moment, as in `lower_priority`.
+        """
+        if is_yielding != self._is_yielding and not self._is_lowered and not self._keeps_priority:
+            with suppress(OSError):
+                self._set_session_priority(SESSION_NICENESS if is_yielding else 0)
+                self._is_yielding = is_yielding
 
     def demote(self) -> None:
         """Gives the process CONTENDED_NICENESS, which lies between that of a new worker and that of a

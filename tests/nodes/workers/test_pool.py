@@ -402,12 +402,36 @@ def test_an_exempt_flow_gets_no_demoted_worker(monkeypatch: pytest.MonkeyPatch) 
     asyncio.run(scenario())
 
 
+def test_only_a_task_that_is_not_short_yields_to_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    written: list[int] = []
+    monkeypatch.setattr(ProcessHandle, "_set_session_priority", lambda _, niceness: written.append(niceness))
+    monkeypatch.setattr(pool, "LONG_CPU_S", TIMEOUT_S)
+    monkeypatch.setattr(fairness.WorkerUsage, "is_interactive", lambda _, flow: flow.user == 2)
+
+    async def scenario() -> None:
+        with closing(PoolHarness()) as harness:
+            harness.submit(user=1)
+            await gets_task(worker := await harness.new_worker("sha256sum", "/dev/zero"))
+            await eventually_async(lambda: written == [SESSION_NICENESS])
+            harness.processes[0].send_signal(signal.SIGSTOP)
+            send(worker, TaskResult())
+            await eventually_async(lambda: harness.answered)
+            harness.submit(user=2)
+            await gets_task(worker)
+            assert written == [SESSION_NICENESS, 0]
+
+    asyncio.run(scenario())
+
+
 def test_lowering_a_process_leaves_the_session_of_others_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[str] = []
     monkeypatch.setattr(Path, "write_text", lambda file, text: written.append(f"{file} {text}"))
     for has_own_session in (False, True):
         with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=has_own_session) as process:
-            ProcessHandle(process.pid).lower_priority()
+            handle = ProcessHandle(process.pid)
+            handle.set_yielding(True)
+            handle.lower_priority()
+            handle.set_yielding(False)
     assert written == [f"/proc/{process.pid}/autogroup {niceness}" for niceness in (SESSION_NICENESS, MAX_NICENESS)]
 
 
