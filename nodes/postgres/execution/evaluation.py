@@ -46,6 +46,7 @@ from nodes.postgres.client.connection import (
 )
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution.nested_loops import NO_NESTED_LOOPS, avoid_quadratic_joins, may_be_quadratic
 from nodes.postgres.loader import report_damage
 from nodes.postgres.planning import permission_checks, time_input
 from nodes.postgres.planning.creation import refuse_other_sessions
@@ -323,7 +324,7 @@ class Evaluation:
         work = self._work
         if work.gathered.cluster_rows or max(map(len, self._rows), default=0) > loader.ANALYSED_ROWS:
             return False
-        if sum([len(piece) for packed in work.rows for piece in packed]) > MAX_PIPELINED_BYTES:
+        if self._is_large_join or sum([len(piece) for packed in work.rows for piece in packed]) > MAX_PIPELINED_BYTES:
             return False
         return not any(
             value and type not in (*types.TEXTS, *types.JSONS) and mentions_relative_time(value)
@@ -401,6 +402,12 @@ class Evaluation:
         """Runs the statement on the filled tables, and collects its result, effects, locks and changes. `before` has
         the earlier rows of the written tables.
         """
+        plan = self._plan
+        # Code has its own switches for the planner, and SKIP LOCKED never has nested loops.
+        if self._is_large_join and not plan.runs_code and not self._skipping_tables:
+            counts = sorted([(self._row_count(at), stored.table.short_name) for at, stored in enumerate(plan.tables)])
+            by_name = {name: count for count, name in counts}  # of tables with the same name, the largest counts
+            avoid_quadratic_joins(self._database.connection, plan.sql, self._params(), by_name)
         outcome = self._result(self._statement_sql())
         outcome.effects = effects.reported(self._database.connection, self._plan)
         if self._reads_back:
@@ -413,6 +420,14 @@ class Evaluation:
         if self._prepared is not None and self._plan.sequences and self._has_left:
             outcome.seq_states = read_sequences(self._database, self._sequences)
         return outcome
+
+    def _row_count(self, at: int) -> int:
+        """Returns the number of rows with which a table is filled."""
+        return len(self._rows[at])
+
+    @cached_property
+    def _is_large_join(self) -> bool:
+        return may_be_quadratic([self._row_count(scan.table) for scan in self._plan.scans])
 
     def _statement_sql(self) -> str:
         work = self._work
@@ -673,7 +688,7 @@ class Evaluation:
             script += [f"CALL txstore_search_temp_schema({quote_literal(plan.context.temp_schema)})"]
         script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
-        script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
+        script += [NO_NESTED_LOOPS] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [stored.table for stored in plan.tables])]
         return "; ".join([*script, enter_sql(self._database, plan.times)])
 

@@ -77,6 +77,7 @@ class ExternalEvaluation(Evaluation):
         self._connection = database.connection
         self._batch_count = self._changed_rows = 0
         self._insertions: list[str] = []  # the files with new keys, which follow all others
+        self._row_counts = [0] * len(self._rows)  # are known once the tables are filled
 
     def _batches(self, at: int) -> Iterator[list[Row]]:
         """Yields the rows of one table: first those in memory, and then those of each file. The rows from dependent
@@ -128,7 +129,13 @@ class ExternalEvaluation(Evaluation):
         return []
 
     def _copy_data(self, at: int) -> Iterator[bytes]:
-        return (loader.copy_in(self._plan.tables[at].table, batch)[1] for batch in self._batches(at))
+        self._row_counts[at] = 0
+        for batch in self._batches(at):
+            self._row_counts[at] += len(batch)
+            yield loader.copy_in(self._plan.tables[at].table, batch)[1]
+
+    def _row_count(self, at: int) -> int:
+        return self._row_counts[at]
 
     def _roll_back(self, filled: dict[str, int]) -> None:
         self._database.roll_back(dict.fromkeys(filled, self._added))  # this also clears their statistics
