@@ -98,7 +98,6 @@ SUBJECTS: dict[str, tuple[Callable[[Path, bool], Subject], tuple[int, ...]]] = {
 METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "shop": shop.measure,
     "nodes": startup.measure,
-    "queries": queries.measure,
     "up": footprint.measure,
     "loading": loading.measure,
     "growth": growth.measure,
@@ -256,6 +255,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, default=Path("build/bench.json"))
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
     parser.add_argument("--assert", dest="enforce", action=argparse.BooleanOptionalAction, default=True)
+    shapes.add_options(parser)
     # The applications and the shapes have commands of their own, in which these are options.
     parser.set_defaults(commit=None, keep=None, peer_only=False, checks_rows=True, tours=applications.TOURS, flows="")
     return parser.parse_args()

@@ -40,7 +40,8 @@ class LauncherProcess:
     """Runs the `up` of a checkout with its default topology, and with `directory` as its data directory."""
 
     def __init__(self, directory: Path, checkout: Path = ROOT) -> None:
-        self._checkout = checkout
+        self.checkout = checkout
+        self.python = checkout / ".venv/bin/python"
         self.data_dir = DataDir(directory)
         first = _free_port_range(NODES + 2)
         self.web_port = first + NODES
@@ -56,7 +57,7 @@ class LauncherProcess:
         """Returns the seconds until `/readyz` answers 200."""
         started = time.monotonic()
         self._process = subprocess.Popen(
-            command, cwd=self._checkout, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
+            command, cwd=self.checkout, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
         )
         while not_ready_reason(self.web_port, timeout_s=2.0):
             if self._process.poll() is not None or time.monotonic() - started > TIMEOUT_S:
@@ -66,7 +67,7 @@ class LauncherProcess:
 
     def start_up(self) -> None:
         """Starts `up` with the checkout's own packages."""
-        self.start([str(self._checkout / ".venv/bin/python"), "manage.py", "up", "--with-parent"])
+        self.start([str(self.python), "manage.py", "up", "--with-parent"])
 
     def admin_dsn(self) -> str:
         password = (self.data_dir.path / "admin-password").read_text().strip()
@@ -91,7 +92,7 @@ class LauncherProcess:
         """Disables the canary. All other checks keep running."""
         off = "from django_celery_beat.models import PeriodicTask as T; t = T.objects.get(name='Check: canary');"
         command = [sys.executable, "manage.py", "shell", "--no-imports", "-c", f"{off} t.enabled = False; t.save()"]
-        subprocess.run(command, cwd=self._checkout, env=self.environment, check=True)
+        subprocess.run(command, cwd=self.checkout, env=self.environment, check=True)
 
     def seconds_until_reported(self, node: int) -> float:
         """Kills a node, and waits for the health event of its failure."""

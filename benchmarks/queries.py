@@ -1,10 +1,7 @@
-"""Measures queries: point reads beside psycopg on one PostgreSQL server, and the latencies of one client."""
+"""Measures the rate of point reads beside psycopg on one PostgreSQL server."""
 
 from __future__ import annotations
 
-import argparse
-import statistics
-import time
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -16,10 +13,6 @@ from benchmarks import contended, report, store
 from txstore.client import Cluster
 
 READ = "SELECT balance FROM accounts WHERE id = $1"
-OWNERS = "CREATE TABLE owners (id INT PRIMARY KEY, account INT NOT NULL REFERENCES accounts, name TEXT NOT NULL)"
-JOIN = "SELECT name, balance FROM owners JOIN accounts ON accounts.id = account WHERE owners.id = $1"
-INSERT = "INSERT INTO owners VALUES ($1, $1, 'an owner')"
-SAMPLES = 500
 
 
 class ReadSubject(store.ClusterSubject):
@@ -63,32 +56,3 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
         return [pg_client(rng) for rng in rngs]
     cluster = Cluster.connect(arguments["endpoints"], secret=arguments["secret"])
     return [ReadClient(lambda id: cluster.query(READ, [id])[0], cluster.close, rows, rng) for rng in rngs]
-
-
-def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Returns median milliseconds at one client: of a point read (`read_ms`), of one whose text is new
-    (`new_text_ms`), of an INSERT with a foreign key (`insert_ms`), and of a join by key (`join_ms`)."""
-    subject = ReadSubject(directory)
-    ids = range(1, min(SAMPLES, options.rows) + 1)
-
-    def median_ms(run: Callable[[int], object]) -> float:
-        latencies = []
-        for id in ids:
-            started = time.monotonic()
-            run(id)
-            latencies.append(time.monotonic() - started)
-        return round(statistics.median(latencies) * 1000, 2)
-
-    try:
-        subject.start()
-        subject.load(options.rows, balance=1)
-        with subject.cluster.client() as client:
-            client.execute(OWNERS)
-            return {
-                "read_ms": median_ms(lambda id: client.query(READ, [id])[0]),
-                "new_text_ms": median_ms(lambda id: client.query(READ.replace("FROM", f"AS b{id} FROM"), [id])[0]),
-                "insert_ms": median_ms(lambda id: client.execute(INSERT, [id])),
-                "join_ms": median_ms(lambda id: client.query(JOIN, [id])[0]),
-            }
-    finally:
-        subject.stop()

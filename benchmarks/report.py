@@ -12,6 +12,8 @@ PG_REST = "rest-2pc"
 PG_HOT = "contended-postgres"
 PG_ATOMIC = "atomic-2pc"
 PG_READS = "reads-postgres"
+MEAN_TARGET = 3.0  # these two are ratios of the shapes to PostgreSQL's time
+WORST_TARGET = 10.0
 
 
 @dataclass(frozen=True)
@@ -55,8 +57,9 @@ LIMIT_TARGETS = (
             LimitTarget(name, "rows_within", 98.0, "%", f"{name}'s statements that read few rows", is_minimum=True),
         )
     ),
-    LimitTarget("shapes", "mean", 6.0, "x", "the shapes' geometric mean, over PostgreSQL's time"),
-    LimitTarget("shapes", "worst", 20.0, "x", "the slowest shape, over PostgreSQL's time"),
+    LimitTarget("shapes", "mean", MEAN_TARGET, "x", "the shapes' geometric mean, over PostgreSQL's time"),
+    LimitTarget("shapes", "worst", WORST_TARGET, "x", "the slowest shape, over PostgreSQL's time"),
+    LimitTarget("shapes", "failed", 0, "shapes", "failures and different results in the shapes"),
     LimitTarget("shapes", "rows_within", 100.0, "%", "the shapes that read few rows", is_minimum=True),
     LimitTarget("shop", "latency", 1.9, "x", "the shop's operations, over PostgreSQL's time"),
     LimitTarget("shop", "mix", 0.5, "x", "the shop's mix, over PostgreSQL's rate", is_minimum=True),

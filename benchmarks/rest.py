@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import time
+from http import HTTPStatus
 from http.client import HTTPException
 from pathlib import Path
 from random import Random
@@ -152,28 +153,48 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
     return [RestClient(arguments, rows, Random(f"{process}-{client}")) for client in range(clients)]
 
 
-class RestClient:
+class RequestFailed(RuntimeError):
+    def __init__(self, status: int, body: bytes) -> None:
+        super().__init__(f"{status}: {body.decode()[:400]}")
+        self.body = body
+
+
+class JsonConnection:
+    """A persistent connection to a web server."""
+
     TIMEOUT_S = 15.0
 
+    def __init__(self, address: str, token: str) -> None:
+        self._connection = http.client.HTTPConnection(address, timeout=self.TIMEOUT_S)
+        self._headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+
+    def post(self, path: str, body: str) -> bytes:
+        """Returns the body of the response. Raises RequestFailed, or the error of a broken connection."""
+        try:
+            self._connection.request("POST", path, body, self._headers)
+            response = self._connection.getresponse()
+            text = response.read()
+        except OSError, http.client.HTTPException:
+            self._connection.close()  # or it would refuse every further request, and hide the cause
+            raise
+        if response.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
+            raise RequestFailed(response.status, text)
+        return text
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+class RestClient:
     def __init__(self, arguments: dict[str, Any], rows: int, rng: Random) -> None:
-        self.connection = http.client.HTTPConnection(arguments["address"], timeout=self.TIMEOUT_S)
-        self.headers = {"Authorization": f"Bearer {arguments['token']}", "Content-Type": "application/json"}
+        self.connection = JsonConnection(arguments["address"], arguments["token"])
         self.path = arguments["path"]
         self.shape = arguments["shape"]
         self.rows = rows
         self.rng = rng
 
     def transfer(self) -> None:
-        """Raises RuntimeError unless the status is 200, and the error of a broken connection."""
-        try:
-            self.connection.request("POST", self.path, json.dumps(self._body()), self.headers)
-            response = self.connection.getresponse()
-            text = response.read()
-        except OSError, http.client.HTTPException:
-            self.connection.close()  # or it would refuse every further request, and hide the cause
-            raise
-        if response.status != 200:
-            raise RuntimeError(f"{response.status}: {text.decode()[:200]}")
+        self.connection.post(self.path, json.dumps(self._body()))
 
     def _body(self) -> dict[str, Any]:
         if self.shape == "transfer":

@@ -1,4 +1,4 @@
-"""Runs the two sides of the applications and the shapes: `up` with its defaults, and PostgreSQL with two standbys."""
+"""Runs the sides of the applications and the shapes: `up` with its defaults, and PostgreSQL with two standbys."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -22,30 +23,46 @@ from benchmarks.shop import role
 from tests.support.cluster import ROOT
 from tests.support.waiting import eventually
 
-NAMES = ("txstore", "PostgreSQL")
+PEER = "PostgreSQL"
+NAMES = ("txstore", PEER)
 STANDBYS = 2
 
 
 @dataclass(frozen=True)
-class Sides:
-    """Two databases with the same rows. `owner_dsns` are their owners' connection strings, with txstore's first.
+class Side:
+    """One database. `up` runs it, unless it is PostgreSQL's."""
 
-    `up` is None unless it runs this checkout, because an earlier commit lacks the counters and EXPLAIN's totals.
-    """
-
-    owner_dsns: list[str]
+    name: str
+    owner_dsn: str
     up: LauncherProcess | None = None
 
     @property
+    def dsn(self) -> str:
+        """The connection string of a role that has only GRANTs."""
+        return make_conninfo(self.owner_dsn, **role.CREDENTIALS)
+
+
+@dataclass(frozen=True)
+class Sides:
+    """Databases with the same rows: txstore's, PostgreSQL's, and perhaps that of an earlier commit."""
+
+    members: list[Side]
+
+    @property
+    def up(self) -> LauncherProcess | None:
+        """Runs this checkout, if that is a side. An earlier commit lacks the counters and EXPLAIN's totals."""
+        up = self.members[0].up
+        return up if up and up.checkout == ROOT else None
+
+    @property
     def dsns(self) -> list[str]:
-        """The connection strings of a role that has only GRANTs."""
-        return [make_conninfo(dsn, **role.CREDENTIALS) for dsn in self.owner_dsns]
+        return [side.dsn for side in self.members]
 
     def make_ready(self) -> None:
-        # Just after its start, the SQL server may tell a role with only GRANTs to try again.
-        eventually(lambda: _accepts(self.dsns[0]))
-        for dsn in self.owner_dsns:
-            with psycopg.connect(dsn, autocommit=True) as connection:
+        for side in self.members:
+            # Just after its start, the SQL server may tell a role with only GRANTs to try again.
+            eventually(partial(_accepts, side.dsn))
+            with psycopg.connect(side.owner_dsn, autocommit=True) as connection:
                 connection.execute("VACUUM ANALYZE")
 
     def stop_caching_tables(self) -> None:
@@ -64,25 +81,38 @@ def _accepts(dsn: str) -> bool:
 
 
 @contextmanager
-def running(directory: Path, options: argparse.Namespace, name: str, load: Callable[[str], None]) -> Iterator[Sides]:
-    """Starts both sides as `add_options` says. `load` fills a database as its owner, and `name` names that data."""
+def running(
+    directory: Path, options: argparse.Namespace, name: str, load: Callable[[str], None], with_checkout: bool = False
+) -> Iterator[Sides]:
+    """Starts the sides as `add_options` says. `load` fills a database as its owner, and `name` names that data.
+
+    The commit of the options replaces this checkout, or with `with_checkout` it becomes a third side.
+    """
 
     def fill(dsn: str) -> str:
         load(dsn)
         role.grant_all_tables(dsn)
         return dsn
 
+    def start(title: str, commit: str | None) -> Side:
+        label = commit or "checkout"
+        up = LauncherProcess(
+            directory / f"store-{label.replace('/', '-')}", against.install(commit) if commit else ROOT
+        )
+        stack.callback(up.stop)
+        _start_filled(up, fill, options.keep and options.keep / f"{name}-{label}")
+        return Side(title, up.admin_dsn(), up)
+
     started = time.monotonic()
-    checkout = against.install(options.commit) if options.commit else ROOT
     with postgres(directory, 0 if options.peer_only else STANDBYS) as server, ExitStack() as stack:
-        peer = fill(create_database(server, "peer"))
+        peer = Side(PEER, fill(create_database(server, "peer")))
         if options.peer_only:
-            sides = Sides([fill(create_database(server, "other")), peer])
+            sides = Sides([Side(NAMES[0], fill(create_database(server, "other"))), peer])
+        elif options.commit and with_checkout:
+            earlier = start(options.commit, options.commit)
+            sides = Sides([start(NAMES[0], None), peer, earlier])
         else:
-            up = LauncherProcess(directory / "store", checkout)
-            stack.callback(up.stop)
-            _start_filled(up, fill, options.keep and options.keep / f"{name}-{options.commit or 'checkout'}")
-            sides = Sides([up.admin_dsn(), peer], None if options.commit else up)
+            sides = Sides([start(NAMES[0], options.commit), peer])
         sides.make_ready()
         print(f"{name}: ready after {time.monotonic() - started:.0f} s", flush=True)
         yield sides
@@ -122,7 +152,7 @@ def create_database(server: PostgresServer, name: str) -> str:
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--rows", type=int, default=100_000, help="about how many rows the database gets")
-    parser.add_argument("--commit", help="run the nodes of this commit; the counters and the rows read are left out")
+    parser.add_argument("--commit", help="time this commit: for the shapes beside this checkout, and otherwise instead")
     parser.add_argument(
         "--keep", type=Path, metavar="FOLDER", help="keep txstore's loaded data there, and use it in later runs"
     )

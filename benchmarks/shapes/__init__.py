@@ -1,105 +1,161 @@
-"""Times single statements in the shapes that applications send, beside PostgreSQL with two standbys.
+"""Times the shapes of statements that applications send, through each interface, beside PostgreSQL with two standbys.
 
-The values stand in the text, as Django writes them, and each run has other ones. The sides take turns going first.
+One client sends one shape at a time. Each execution has other values, and the sides take turns going first. With
+`--commit`, the nodes of that commit are a third side.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
+import re
 import statistics
-import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from datetime import UTC, datetime
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import psycopg
-
 from benchmarks import rows_read, sides
+from benchmarks.applications.counters import StatementCounters
+from benchmarks.applications.figures import EVALUATORS
 from benchmarks.rows_read import RowsRead
-from benchmarks.shapes.statements import ROWS, SCHEMA, SHAPES
+from benchmarks.shapes import figures, tables
+from benchmarks.shapes.connections import Answer, Connection, Interface, SqlConnection, connect
+from benchmarks.shapes.figures import Timing
+from benchmarks.shapes.statements import SHAPES, Shape
+from benchmarks.shapes.values import Execution
 
-ROWS_PER_ORDER = 5
-MIN_ORDERS = 500
 WARM_UP_RUNS = 2
-RUNS = 9
+RUNS = 7
 
-Connection = psycopg.Connection[Any]
-_new_numbers = itertools.count(1)
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    interfaces = ", ".join(Interface)
+    parser.add_argument("--kinds", default="", metavar="REGEX", help="time only the shapes with such names")
+    parser.add_argument(
+        "--interfaces", default="", metavar="REGEX", help=f"time the shapes through these of {interfaces}"
+    )
+    parser.add_argument("--runs", type=int, choices=range(1, 1000), default=RUNS, metavar="N", help="per shape, timed")
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Prints a table. Returns each shape's pair of `ms`, the `mean` and `worst` ratio, and `rows_within` in percent.
-
-    `options` are those of `sides.add_options`. Raises RuntimeError if the answers of the sides differ.
-    """
-    orders = max(options.rows // ROWS_PER_ORDER, MIN_ORDERS)
-    with sides.running(directory, options, f"shapes-{orders}", lambda dsn: _fill(dsn, orders)) as running:
-        print("\n| shape | txstore, ms | PostgreSQL, ms | ratio |\n|---|---|---|---|")
-        medians = {}
-        with _connected(running.dsns) as connections:
-            for name, shape in SHAPES.items():
-                ours, theirs = medians[name] = _median_ms(connections, shape, orders)
-                print(f"| {name} | {ours:.2f} | {theirs:.2f} | {ours / theirs:.1f} |", flush=True)
-        ratios = [ours / theirs for ours, theirs in medians.values()]
-        figures = {"ms": medians, "mean": round(statistics.geometric_mean(ratios), 1), "worst": round(max(ratios), 1)}
-        print(f"\nThe ratios have a geometric mean of {figures['mean']}, and the worst is {figures['worst']}.")
+    """Prints the tables. Returns the `timings`, the `mean` and `worst` ratio to PostgreSQL, the number of problems as
+    `failed`, and `rows_within` in percent. `options` are those of `add_options` and `sides.add_options`."""
+    shapes = [shape for shape in SHAPES if re.search(options.kinds, shape.name)]
+    interfaces = [interface for interface in Interface if re.search(options.interfaces, interface)]
+    if not shapes or not interfaces:
+        raise SystemExit("--kinds or --interfaces matches nothing; benchmarks/shapes/statements.py has the shapes")
+    orders = max(options.rows // tables.ROWS_PER_ORDER, tables.MIN_ORDERS)
+    executions = (Execution(number, orders) for number in itertools.count(1))
+    name = f"shapes-{orders}-{zlib.crc32((tables.SCHEMA + tables.ROWS).encode()):08x}"
+    with sides.running(directory, options, name, partial(tables.fill, orders=orders), with_checkout=True) as running:
+        timings = []
+        for interface in interfaces:
+            print(figures.heading(interface, options.commit))
+            for timing in _time_interface(running, interface, shapes, executions, options.runs):
+                timings.append(timing)
+                print(figures.line(timing, timing.shape), flush=True)
+        print(figures.report(timings, options.commit))
+        problems = [problem for timing in timings for problem in timing.problems] + _different_tables(running)
+        print("\n- ".join([f"There were {len(problems)} failures or differences.", *problems]), flush=True)
+        summary = figures.mean_and_worst(timings) | {"failed": len(problems)}
         if running.up is not None and options.checks_rows:
             running.stop_caching_tables()
-            checked = _check_rows(running.dsns, orders)
-            figures["rows_within"] = rows_read.percent_within(checked)
+            checked = _check_rows(running.dsns[:2], shapes, next(executions))
+            summary["rows_within"] = rows_read.percent_within(checked)
             print(rows_read.report(checked), flush=True)
-    return figures
+    return summary | {"timings": [asdict(timing) for timing in timings]}
 
 
-def _fill(dsn: str, orders: int) -> None:
-    with psycopg.connect(dsn, autocommit=True) as connection:
-        connection.execute("SET statement_timeout = 0")
-        for statement in f"{SCHEMA};{ROWS.format(n=orders)}".split(";"):
-            connection.execute(statement)
-
-
-@contextmanager
-def _connected(dsns: list[str]) -> Iterator[list[Connection]]:
+def _time_interface(
+    running: sides.Sides, interface: Interface, shapes: list[Shape], executions: Iterator[Execution], runs: int
+) -> Iterator[Timing]:
     with ExitStack() as stack:
-        yield [stack.enter_context(psycopg.connect(dsn, autocommit=True, prepare_threshold=None)) for dsn in dsns]
+        read_counters = stack.enter_context(closing(StatementCounters(running.up))).read if running.up else Counter
+        connections = {
+            side.name: stack.enter_context(closing(connect(interface, side.dsn, side.up))) for side in running.members
+        }
+        for shape in shapes:
+            if interface.is_sql or not shape.needs_session:
+                chosen = list(itertools.islice(executions, WARM_UP_RUNS + runs))
+                yield _time_shape(shape, interface, connections, chosen, read_counters)
 
 
-def _text(shape: str, run: int, orders: int) -> str:
-    order = 1 + (run * 7919 + 13) % (orders // 2)
-    ids = ", ".join(str(order + 10 * number) for number in range(25))
-    values = {"i": run, "show": 1 + run % 10, "order": order, "next": order + 1, "ids": ids}
-    return shape.format(**values, new=next(_new_numbers), now=datetime.now(UTC).isoformat()).strip()
+def _time_shape(
+    shape: Shape,
+    interface: Interface,
+    connections: dict[str, Connection],
+    executions: list[Execution],
+    read_counters: Callable[[], Counter[str]],
+) -> Timing:
+    """The evaluators are counted in the first execution, which is not timed."""
+    seconds: dict[str, list[float]] = {side: [] for side in connections}
+    problems: dict[str, str] = {}
+    counts: Counter[str] = Counter()
+    for execution in executions:
+        for statement in execution.statements(shape.setup):
+            for side, connection in connections.items():
+                if error := connection.run([statement]).error:
+                    problems.setdefault(side, f"failed in the setup with {error}")
+        before = read_counters() if execution is executions[0] else None
+        answers = _run_in_turn(shape, connections, execution)
+        if before is not None:
+            counts = read_counters() - before
+        for side, answer in answers.items():
+            seconds[side].append(answer.seconds)
+            if problem := figures.problem(shape, answer, answers[sides.PEER]):
+                problems.setdefault(side, problem)
+    return Timing(
+        shape.name,
+        interface,
+        [
+            None if side in problems else statistics.median(times[WARM_UP_RUNS:]) * 1000
+            for side, times in seconds.items()
+        ],
+        {evaluator: counts[evaluator] for evaluator in EVALUATORS if counts[evaluator]},
+        [f"{shape.name}, {interface}: {side} {problem}" for side, problem in problems.items()],
+    )
 
 
-def _median_ms(connections: list[Connection], shape: str, orders: int) -> list[float]:
-    times: list[list[float]] = [[], []]
-    for run in range(WARM_UP_RUNS + RUNS):
-        text = _text(shape, run, orders)
-        answers = []
-        for side in (0, 1) if run % 2 else (1, 0):
-            started = time.perf_counter()
-            cursors = [connections[side].execute(statement) for statement in text.split(";")]
-            answers.append([cursor.fetchall() for cursor in cursors if cursor.description])
-            times[side].append((time.perf_counter() - started) * 1000)
-        if answers[0] != answers[1]:
-            raise RuntimeError(f"the answers differ: {text}")
-    return [round(statistics.median(side[WARM_UP_RUNS:]), 3) for side in times]
+def _run_in_turn(shape: Shape, connections: dict[str, Connection], execution: Execution) -> dict[str, Answer]:
+    """Goes through all orders of the sides, so that none always runs during another one's deferred work."""
+    statements = execution.statements(shape.text)
+    turns = list(itertools.permutations(connections))
+    turn = turns[execution.number % len(turns)]
+    return {side: connections[side].run(statements, shape.in_one_request) for side in turn}
 
 
-def _check_rows(dsns: list[str], orders: int) -> list[RowsRead]:
-    texts = {name: _text(shape, 1, orders) for name, shape in SHAPES.items() if "BEGIN;" not in shape}
-    with _connected(dsns) as connections:
+def _different_tables(running: sides.Sides) -> list[str]:
+    checksums = {side.name: tables.checksums(side.dsn) for side in running.members}
+    return [
+        f"at the end, {side} has other rows in {table} than PostgreSQL"
+        for side, by_table in checksums.items()
+        for table, checksum in by_table.items()
+        if checksum != checksums[sides.PEER][table]
+    ]
+
+
+def _check_rows(dsns: list[str], shapes: list[Shape], execution: Execution) -> list[RowsRead]:
+    """Explains the shapes that are one statement, and that need neither a setup nor an error."""
+    with ExitStack() as stack:
+        connections = [stack.enter_context(closing(SqlConnection(dsn, Interface.SIMPLE))) for dsn in dsns]
         explainers = list(zip(connections, rows_read.EXPLAINS, strict=True))
-        return [
-            RowsRead.of(name, text, *(_plan(side, prefix + text) for side, prefix in explainers))
-            for name, text in texts.items()
-        ]
+        checked = []
+        for shape in shapes:
+            first, *others = execution.statements(shape.text)
+            if not (others or shape.setup or shape.sqlstate):
+                text = connections[0].text(first)
+                checked.append(
+                    RowsRead.of(shape.name, text, *(_plan(side, prefix + text) for side, prefix in explainers))
+                )
+        return checked
 
 
-def _plan(connection: Connection, explain: str) -> rows_read.Plan:
-    with connection.transaction(force_rollback=True):
-        ((document,),) = connection.execute(explain)
+def _plan(side: SqlConnection, explain: str) -> rows_read.Plan:
+    with side.connection.transaction(force_rollback=True):
+        ((document,),) = side.connection.execute(explain)
     return document[0]["Plan"]
