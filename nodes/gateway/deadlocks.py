@@ -131,7 +131,9 @@ class DeadlockHandler:
                     table = self._gateway.catalog.table_of(entry_id(edge.table))
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))
                     statement = self._statement_of(edge.waiter)
-                    namespaces = [bound.namespace for bound in self._gateway.statistics.current.get(edge.waiter, [])]
+                    namespaces = [
+                        bound.labels.namespace for bound in self._gateway.statistics.current.get(edge.waiter, [])
+                    ]
                     if table is not None:
                         namespaces.append(namespace_of(table.name))
                 detail = edge.waiter, edge.blocker, lock, statement, namespaces

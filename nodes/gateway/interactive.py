@@ -270,7 +270,7 @@ class InteractiveTxn:
     def note_query(self, sql: str, query: BoundStatement, begun_us: int) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
         self.last = [sql[:STATEMENT_CHARACTERS]]
-        self.record.add_statement(self.last[0], query.database)
+        self.record.add_statement(self.last[0], query.caller.database)
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
 

@@ -145,7 +145,7 @@ class OneShotRequest:
             for bound in self.bound_statements:
                 if bound.kind == PlanKind.DDL:
                     return True
-                rows_written += bound.row_count
+                rows_written += bound.outcome.row_count
         return rows_written >= BULK_ROWS
 
     @property
@@ -397,7 +397,7 @@ class OneShotRequest:
         if not self.is_on_system_table():
             self._host.counts.add(Tally.READ)
         if self._as_of is not None:
-            rows = sum([bound.row_count for bound in self.bound_statements])
+            rows = sum([bound.outcome.row_count for bound in self.bound_statements])
             gateway.snapshots.on_read(self.user, self._as_of.ts, request.statements[0], rows, snapshot.bytes_read)
         if self._as_of:
             ts = self._as_of.ts
@@ -524,7 +524,7 @@ class OneShotRequest:
             # id, so the next run gets the same values from its sequences.
             if (stopped := stopped_statement(error.info)) is not None:
                 error.info.statement = 0
-                stopped.drawn = self.bound_statements[0].drawn
+                stopped.drawn = self.bound_statements[0].outcome.drawn
             raise
         if self.ddl is not None:
             await self.ddl.before_commit(self._deadline)
@@ -762,7 +762,7 @@ class OneShotRequest:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
         if load_ts := self.request.load_ts:
             self._gateway.snapshots.on_batch(
-                self.user, load_ts, self.request.statements[0], self.bound_statements[0].row_count
+                self.user, load_ts, self.request.statements[0], self.bound_statements[0].outcome.row_count
             )
         return reply
 

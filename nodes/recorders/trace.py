@@ -188,7 +188,7 @@ class AttemptRecord:
         # `first` is the position of the first of these statements. Those that were omitted get no plan.
         first = len(self.statements) + self.omitted - len(bound_statements)
         for position in range(max(first, 0), len(self.statements)):
-            self.plans[position] = bound_statements[position - first].outline
+            self.plans[position] = bound_statements[position - first].labels.outline
 
     def rank(self, category: str) -> Rank:
         """Returns the sort key. Lists begin with the highest rank, which is the newest or the slowest attempt."""

@@ -31,6 +31,7 @@ from nodes.sql.plan import (
     MergePlan,
     Plan,
     PlanKind,
+    PlanLabels,
     SearchPlan,
     ShardSql,
 )
@@ -487,6 +488,7 @@ class Binder:
         )
         self._grants = plan.grants if _is_checked_first(plan) else []
         self._granting_ids = tuple([id for _, id, _ in plan.grants])
+        self._labels = PlanLabels(plan.generic_text, plan.namespace, plan.outline, plan.wanted_indexes)
         self._has_integer_literals = _has_integer_literals(plan)
         self.pushdown: SearchBinder | InsertBinder | None = None
         if isinstance(plan.pushdown, SearchPlan):
@@ -521,8 +523,7 @@ class Binder:
             plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS, PlanKind.JUDGE_UNDO) and not plan.changed
         )
         bound.text = plan.text
-        bound.generic_text = plan.generic_text
-        bound.namespace = plan.namespace
+        bound.labels = self._labels
         bound.is_explained = plan.is_explained
         bound.catalog = plan.catalog
         if plan.absent:
@@ -534,8 +535,6 @@ class Binder:
         bound.grants = self._grants
         bound.granting_ids = self._granting_ids
         bound.zone = plan.times.zone
-        bound.outline = plan.outline
-        bound.wanted_indexes = plan.wanted_indexes
         if plan.is_explained:
             bound.explain_format = plan.explain_format
             bound.searched_table = plan.pushdown.table if isinstance(plan.pushdown, SearchPlan) else None
@@ -582,8 +581,7 @@ class Binder:
             reads_only=True,
         )
         bound.text = plan.text
-        bound.generic_text = plan.generic_text
-        bound.namespace = plan.namespace
+        bound.labels = PlanLabels(plan.generic_text, plan.namespace)
         # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
         bound.catalog = 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters

@@ -34,7 +34,6 @@ from txstore.protocol.requests import (
     StatementContext,
     TimeSettings,
 )
-from txstore.protocol.roles import NAME_BYTES
 from txstore.protocol.workload import EvaluatedBy
 
 CLOCKS = 2  # the time of the statement, and then that of its transaction
@@ -685,6 +684,40 @@ class GatherStatement(msgspec.Struct, array_like=True):
     cluster_rows: dict[str, str] | None = None
 
 
+class PlanLabels(msgspec.Struct, array_like=True, frozen=True):
+    """Holds what the statistics and the traces show of a plan. The fields are those of `Plan`."""
+
+    generic_text: str = ""
+    namespace: str = UNKNOWN_NAMESPACE
+    outline: str = ""
+    wanted_indexes: tuple[WantedIndex, ...] = ()
+
+
+class Caller(msgspec.Struct, array_like=True, frozen=True):
+    """Says under whom the statistics count a statement. The fields come from its `Statement`."""
+
+    database: str = ""
+    role_id: int = 0
+    application: str = ""
+    is_internal: bool = False
+    is_further_part: bool = False  # it is one more page or batch of a call, which counts only once
+
+
+class RunOutcome(msgspec.Struct, array_like=True):
+    """Holds what the runs of a statement have found out, besides the rows of its result."""
+
+    row_count: int = 0
+    rows_read: int = 0  # see `StatementCounts`
+    evaluator: EvaluatedBy = EvaluatedBy.GATEWAY  # of a statement with a gathered plan
+    effects: list[Effect] = []  # known before its rows are written
+    drawn: dict[int, tuple[int, bool, int]] | None = None  # by its code; see `Statement.drawn`
+    discovered: GatherStatement | None = None  # the statement with all that the runs of its code have used
+    rows_by_table: dict[int, int] | None = (
+        None  # what a gathered run has scanned of the tables that want an index, by id
+    )
+    matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
+
+
 class BoundStatement(msgspec.Struct, array_like=True):
     """Holds a statement that is ready to run: each shard's fragment (0 is `s0`), and how to merge the answers.
 
@@ -692,6 +725,8 @@ class BoundStatement(msgspec.Struct, array_like=True):
     `as_text` from the statement. `reserved_table` names a table that it uses in a way which is reserved for programs
     that hold the cluster secret (prepare.py). A statement with a `gathered` plan may have `fragments` too, by which the
     shards can run it without the help of an index.
+
+    `labels` and `caller` serve only the statistics, and a run leaves its results in `outcome`.
     """
 
     kind: PlanKind
@@ -703,8 +738,6 @@ class BoundStatement(msgspec.Struct, array_like=True):
     from_json: bool = False
     reserved_table: str = ""
     text: str = ""  # normalized, for the statistics
-    row_count: int = 0  # known after the merge
-    rows_read: int = 0  # likewise; see `StatementCounts`
     gathered: GatherStatement | None = None
     is_explained: bool = False
     catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
@@ -714,32 +747,13 @@ class BoundStatement(msgspec.Struct, array_like=True):
     unlockable_table: str = ""  # see `prepare.refuse_locks_on_system_tables`
     zone: str = ""  # see `TimeSettings`
     absent: tuple[str, ...] = ()  # see `Plan`
-    outline: str = ""  # see outline.py
     explain_format: ExplainFormat = ExplainFormat.TEXT
     searched_table: TableDef | None = None  # the one that its `fragments` search, if it is explained
-    drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
-    effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
     granting_ids: tuple[int, ...] = ()  # the ids of the entries in `Plan.grants`
-    generic_text: str = ""  # see `Plan`
-    namespace: str = UNKNOWN_NAMESPACE  # see `Plan`
-    # The statistics count it under these four. They are those of its `Statement`.
-    database: str = ""
-    role_id: int = 0
-    application: str = ""
-    is_internal: bool = False
-    is_further_part: bool = False  # it is one more page or batch of a call, which the statistics count only once
-    wanted_indexes: tuple[WantedIndex, ...] = ()  # see `Plan`
-    rows_by_table: dict[int, int] | None = None  # what a gathered run has scanned of the tables of these, by id
-    matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
-    discovered: GatherStatement | None = None  # `gathered` with all that the runs of its code have used
-    evaluator: EvaluatedBy = EvaluatedBy.GATEWAY  # of a statement with a `gathered` plan; known after its run
-
-    def set_sender(self, context: StatementContext, application: str) -> None:
-        """Notes under whom the statistics count it."""
-        self.database = context.database
-        self.role_id = context.role_id
-        self.application = application[:NAME_BYTES]
+    labels: PlanLabels = PlanLabels()
+    caller: Caller = Caller()
+    outcome: RunOutcome = msgspec.field(default_factory=RunOutcome)
 
     def have_shards_check_grants(self) -> None:
         """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""

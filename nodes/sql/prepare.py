@@ -17,7 +17,7 @@ from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundStatement, GatherPlan, Plan, PlanKind, PreparedRequest, Template
+from nodes.sql.plan import BoundStatement, Caller, GatherPlan, Plan, PlanKind, PreparedRequest, Template
 from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
@@ -26,6 +26,7 @@ from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol.comments import without_comments
 from txstore.protocol.requests import Statement, StatementContext, TimeSettings
+from txstore.protocol.roles import NAME_BYTES
 from txstore.protocol.workload import COORDINATION_TABLES, PRIVATE_TABLES, SYSTEM_PREFIX
 
 RESERVED_PREFIX = "txstore_"
@@ -313,10 +314,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
             bound.reads_only = False  # the gateway writes the notifications
         bound.gathered.may_spool = statement.may_spool or statement.page is not None
     bound.as_text = statement.as_text
-    bound.set_sender(statement.context, statement.application)
-    bound.is_internal = statement.is_internal or statement.is_restore
-    is_later_page = statement.page is not None and bool(statement.page.after)
-    bound.is_further_part = is_later_page or (statement.copy_part is not None and not statement.copy_part.is_last)
+    bound.caller = caller_of(statement)
     bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None or statement.in_pages:
         _choose_paging(statement, bound)
@@ -332,6 +330,15 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
         if statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
             bound.reserved_table = name
     return bound
+
+
+def caller_of(statement: Statement) -> Caller:
+    """Returns under whom the statistics count the statement."""
+    context = statement.context
+    is_internal = statement.is_internal or statement.is_restore
+    is_later_page = statement.page is not None and bool(statement.page.after)
+    is_further_part = is_later_page or (statement.copy_part is not None and not statement.copy_part.is_last)
+    return Caller(context.database, context.role_id, statement.application[:NAME_BYTES], is_internal, is_further_part)
 
 
 def _choose_paging(statement: Statement, bound: BoundStatement) -> None:

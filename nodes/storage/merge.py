@@ -35,11 +35,11 @@ def results_of(bound_statements: Sequence[BoundStatement], rows: dict[str, list[
     remaining = {shard: iter(shard_rows) for shard, shard_rows in rows.items()}
     results = []
     for number, bound in enumerate(bound_statements):
-        bound.rows_read = 0
+        bound.outcome.rows_read = 0
         for shard in bound.fragments:
             answer = next(remaining[f"s{shard}"])
             rows_by_statement[number][shard] = answer
-            bound.rows_read += max(answer.scanned, answer.row_count)
+            bound.outcome.rows_read += max(answer.scanned, answer.row_count)
         try:
             results.append(check_row_count(bound, merge(bound, rows_by_statement[number])))
         except StoreError as error:
@@ -72,9 +72,9 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     elif plan.sql:
         merged = _query(plan, rows)
         count = len(merged)
-        if bound.wanted_indexes and plan.names[-1] == MATCHES:
+        if bound.labels.wanted_indexes and plan.names[-1] == MATCHES:
             matches = sum([row[-1] for response in rows.values() for row in response.rows])
-            bound.matches_by_table = {bound.wanted_indexes[0].table_id: matches}
+            bound.outcome.matches_by_table = {bound.labels.wanted_indexes[0].table_id: matches}
     else:
         merged = _concatenate(plan, rows)
         count = sum(response.row_count for response in rows.values())

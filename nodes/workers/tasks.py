@@ -97,7 +97,9 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
         """
         results = results_of(self.bound_statements, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
         encoded = msgspec.msgpack.encode(results)
-        counts = [(result.row_count, self.bound_statements[number].rows_read) for number, result in enumerate(results)]
+        counts = [
+            (result.row_count, self.bound_statements[number].outcome.rows_read) for number, result in enumerate(results)
+        ]
         if len(encoded) > MAX_BYTES:
             raise results_too_large()
         if not any(bound.from_json for bound in self.bound_statements):

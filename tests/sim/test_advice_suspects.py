@@ -10,7 +10,7 @@ import pytest
 
 from nodes.gateway.statistics.collector import PERIOD_TICKS
 from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
-from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
+from nodes.sql.plan import BoundStatement, MergePlan, PlanKind, RunOutcome
 from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession, reported_periods
@@ -176,7 +176,7 @@ def loops_in(texts: list[str], txn: str = "", pause: int = 0) -> list[tuple[str,
     for number, text in enumerate(texts):
         kind = PlanKind.INSERT if text.startswith("add") else PlanKind.SELECT
         row_count = int(text.partition(" ")[2].removesuffix(" LIMIT ?") or 1)
-        bound = BoundStatement(kind, {}, MergePlan(), (), -1, text=text, row_count=row_count)
+        bound = BoundStatement(kind, {}, MergePlan(), (), -1, text=text, outcome=RunOutcome(row_count))
         finder.on_call(bound, txn, 0.0, number * pause)
     finder.close()
     return [(loop.before, loop.text, loop.calls) for loop in loops]

@@ -145,6 +145,10 @@ class ShardAccess(ABC):
         """Returns whether its transaction is over, so that no further round can succeed."""
         return False
 
+    def committed_snapshot(self, reads: ReadRouter, user: int) -> SnapshotAccess | None:
+        """Returns its snapshot, or a new one for its transaction. That is None if this has changed the schema."""
+        return None
+
     def expect_several_rounds(self) -> None:
         """Says, before the first round, that others may follow."""
         return
@@ -225,6 +229,9 @@ class SnapshotAccess(ShardAccess):
         for encoded in rows.values():
             self.bytes_read += len(encoded)
         return rows
+
+    def committed_snapshot(self, reads: ReadRouter, user: int) -> SnapshotAccess | None:
+        return self
 
     def expect_several_rounds(self) -> None:
         self.mode = ReadMode.MULTI_ROUND
@@ -313,6 +320,15 @@ class LockingAccess(ShardAccess):
     @property
     def has_ended(self) -> bool:
         return self.session.state == SessionState.DONE
+
+    def committed_snapshot(self, reads: ReadRouter, user: int) -> SnapshotAccess | None:
+        if self.catalog is not None:
+            return None
+        snapshot = SnapshotAccess(reads, user)
+        snapshot.txn = self.session.txn  # its waits may be part of a deadlock
+        snapshot.ts = self.repeatable_ts
+        snapshot.mode = ReadMode.MULTI_ROUND
+        return snapshot
 
     @property
     def snapshot_ts(self) -> int:
@@ -783,12 +799,11 @@ class TxnSnapshotAccess(ShardAccess):
         self._searched: dict[str, set[tuple[int, bytes, LockMode]]] = {}
 
     @property
-    def catalog(self) -> PrivateCatalog | None:
-        return self.locking.catalog
-
-    @property
     def layer(self) -> CatalogLayer:
         return self.locking.layer
+
+    def committed_snapshot(self, reads: ReadRouter, user: int) -> SnapshotAccess | None:
+        return self.locking.committed_snapshot(reads, user)
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         self.locking.refuse_buffered(parts)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from math import ceil
 
-from nodes.gateway.execution.access import LockingAccess, TxnSnapshotAccess
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.postgres.execution.operands import BuildTokenQueries
 from nodes.sql.gather import token_searches
@@ -20,7 +19,7 @@ from nodes.sql.gather.steps import LimitCandidates, PlanRead
 from nodes.sql.gather.token_queries import QueryUnion
 from nodes.sql.gather.token_searches import Candidates
 from nodes.sql.plan import GatherStatement, TokenSearch
-from nodes.sql.schema import NO_LAYER, TableDef
+from nodes.sql.schema import TableDef
 from txstore.errors import SnapshotTooOld
 
 FIRST_LIMIT = 16  # on each shard, if there are several ways to search
@@ -75,9 +74,7 @@ class CandidateFinder:
         plan = gathered.plan
         parameters = [(plan.parameters[position], gathered.values[position]) for position in search.parameters]
         now_us = gathered.values[-1]  # the transaction's time follows the parameters
-        access = self._reads.access
-        catalog = access.catalog if isinstance(access, (LockingAccess, TxnSnapshotAccess)) else None
-        layer = NO_LAYER if catalog is None else catalog.layer
+        layer = self._reads.access.layer
         task = BuildTokenQueries(
             search, parameters, gathered.entries, plan.context, plan.times, now_us, self._catalog_ts, layer
         )

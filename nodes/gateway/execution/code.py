@@ -100,7 +100,7 @@ class CodeRunner:
         self._rows = GatheredRows(execution, may_use_files=True)
         self._reader = ScanReader(execution)
         self._runs = PostgresRuns(execution, self._rows, self._bound.is_explained)
-        self._bound.discovered = self._gathered
+        self._bound.outcome.discovered = self._gathered
         self._writer = writer = execution.reads.access.writer
         modes = {} if writer is None else writer.modes
         self._discovery = Discovery(
@@ -214,7 +214,7 @@ class CodeRunner:
         row_count = outcome.row_count if has_own_scan else 1
         if not row_count:
             return before or profile
-        draws = {id: count // row_count for id, (_, _, count) in (self._bound.drawn or {}).items()}
+        draws = {id: count // row_count for id, (_, _, count) in (self._bound.outcome.drawn or {}).items()}
         return replace(profile, draws=draws, is_steady=before is not None and before.draws == draws)
 
     def _profile_key(self) -> bytes:
@@ -385,7 +385,7 @@ class CodeRunner:
             # A statement that has only stopped keeps its values for its next run.
             if self._has_guessed and stopped_statement(outcome.error) is None:
                 await ranges.give_back_unused(outcome.seq_states)
-            self._bound.drawn = ranges.blocks()
+            self._bound.outcome.drawn = ranges.blocks()
             await self._runs.conclude(outcome)
         await self._execution.write(outcome)
         if run.events and access is not None:

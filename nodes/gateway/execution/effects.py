@@ -50,7 +50,10 @@ def add_sequence_effects(error: StoreError, bound_statements: list[BoundStatemen
     The shards check constraints after the evaluation, whose values of sequences still count for `currval`.
     """
     effects = [
-        effect for bound in bound_statements if bound.gathered and bound.gathered.session for effect in bound.effects
+        effect
+        for bound in bound_statements
+        if bound.gathered and bound.gathered.session
+        for effect in bound.outcome.effects
     ]
     if isinstance(error, ConstraintViolation) and (
         drawn := [effect for effect in effects if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL)]

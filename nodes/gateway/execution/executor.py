@@ -172,8 +172,8 @@ class StatementRun:
             case Search.IN_SNAPSHOT:
                 first = bound_statements[0]
                 # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
-                if first.drawn and first.gathered is not None and len(bound_statements) == 1:
-                    first.gathered.unused = first.drawn
+                if first.outcome.drawn and first.gathered is not None and len(bound_statements) == 1:
+                    first.gathered.unused = first.outcome.drawn
                 runs_code = first.gathered is not None and first.gathered.plan.runs_code
                 has_several_queries = runs_code or len(bound_statements) > 1 or first.constraints is not None
                 return await self._in_snapshot(partial(self._executor.run, bound_statements), has_several_queries)
@@ -401,15 +401,15 @@ class Executor:
             # If its index is of no use, the statement's fragments run below, as those of a direct one.
             with suppress(IndexUnusable):
                 result = await self._gathered(reads, number, bound, gathered)
-                reads.record(bound.is_further_part)
-                bound.rows_read = reads.row_count
+                reads.record(bound.caller.is_further_part)
+                bound.outcome.rows_read = reads.row_count
                 return [await explain.gathered(self._gateway, reads, bound, result) if bound.is_explained else result]
-            bound.evaluator = EvaluatedBy.SHARDS
+            bound.outcome.evaluator = EvaluatedBy.SHARDS
             self._gateway.statistics.record_access(bound.fragments.items())
             for fragment in list(bound.fragments.values())[:1]:
                 self._gateway.statistics.tables.record_fragment(fragment, 0)
-        bound.rows_by_table = None  # the shards run it, so all rows are of its only table
-        bound.matches_by_table = None
+        bound.outcome.rows_by_table = None  # the shards run it, so all rows are of its only table
+        bound.outcome.matches_by_table = None
         if bound.is_explained:
             return [await explain.direct(self._gateway, reads, bound, self._on_shards)]
         return await self.run_direct([bound]) if bound.fragments else [Result()]
@@ -418,7 +418,7 @@ class Executor:
         self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
     ) -> msgspec.Raw:
         """Runs a gathered statement in the way of its kind, and returns its encoded Result."""
-        bound.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
+        bound.outcome.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
         execution = Execution(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
             return await execution.complete(_MAINTENANCE.get(bound.kind, _evaluate_gathered))

@@ -19,9 +19,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution import isolation
-from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.read_log import LoggedRead, key_path
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
@@ -95,12 +93,12 @@ async def gathered(gateway: Services, reads: ShardReads, bound: BoundStatement, 
     used = [read for read in logged or () if not read.is_abandoned]
     lines = [line for read in used for line in _read_lines(read)][:MAX_LINES]
     time_ms = sum([read.time_us for read in logged or ()]) / 1000
-    explanation = _Explanation(bound.evaluator, lines, logged, bound.row_count, time_ms)
+    explanation = _Explanation(bound.outcome.evaluator, lines, logged, bound.outcome.row_count, time_ms)
     # These plans find their rows by writing them, so PostgreSQL has stood in for them.
     if isinstance(bound.gathered.plan.inline_plan, InlineInsert | InlineUpdate):
         explanation.evaluator = EvaluatedBy.GATEWAY
     if explanation.evaluator == EvaluatedBy.GATEWAY:
-        explanation.rows = bound.row_count if bound.evaluator == EvaluatedBy.GATEWAY else 0
+        explanation.rows = bound.outcome.row_count if bound.outcome.evaluator == EvaluatedBy.GATEWAY else 0
         lines.append(f"The gateway evaluates the {bound.kind.upper()} by its inline plan")
         return _result(bound, explanation)
     lines.append(f"PostgreSQL evaluates {reads.source}")
@@ -135,7 +133,7 @@ async def direct(
                 read.add(f"s{shard}", fragment, answer.row_count, answer)
         if bound.explain_format != ExplainFormat.TEXT:  # this counts the rows
             await reads.statements.merge([bound], rows, reads.user, reads.deadline)
-            explanation.rows = bound.row_count
+            explanation.rows = bound.outcome.row_count
     elif table is not None and read is not None and bound.kind != PlanKind.SELECT:
         with suppress(BadRequest):  # as in `_counted_reads`
             await _search_for_write(gateway, reads, bound, table, read)
@@ -160,28 +158,13 @@ async def _search_for_write(
     gateway: Services, reads: ShardReads, bound: BoundStatement, table: TableDef, read: LoggedRead
 ) -> None:
     """Has the shards count the rows that an UPDATE or a DELETE would find, and adds their answers to `read`."""
-    if (snapshot := _snapshot_for_counts(gateway, reads)) is None:
+    if (snapshot := reads.access.committed_snapshot(gateway.reads, reads.user)) is None:
         return
     searches = {f"s{shard}": [search_of_write(fragment, table)] for shard, fragment in sorted(bound.fragments.items())}
     rows = await snapshot.run(searches, reads.deadline)
     for shard, (search,) in searches.items():
         answer = decoded(rows[shard])[0]
         read.add(shard, search, answer.rows[0][0], answer)
-
-
-def _snapshot_for_counts(gateway: Services, reads: ShardReads) -> SnapshotAccess | None:
-    """Returns the statement's snapshot, or a new one for a transaction. That is None if it has changed the schema."""
-    access = reads.access
-    if isinstance(access, SnapshotAccess):
-        return access
-    locking = access.locking if isinstance(access, TxnSnapshotAccess) else access
-    if not isinstance(locking, LockingAccess) or locking.catalog is not None:
-        return None
-    snapshot = SnapshotAccess(gateway.reads, reads.user)
-    snapshot.txn = locking.session.txn  # its waits may be part of a deadlock
-    snapshot.ts = locking.repeatable_ts
-    snapshot.mode = ReadMode.MULTI_ROUND
-    return snapshot
 
 
 async def _counted_reads(gateway: Services, reads: ShardReads) -> list[LoggedRead] | None:
@@ -192,7 +175,7 @@ async def _counted_reads(gateway: Services, reads: ShardReads) -> list[LoggedRea
     """
     if reads.log is None:
         return None
-    if (snapshot := _snapshot_for_counts(gateway, reads)) is None:
+    if (snapshot := reads.access.committed_snapshot(gateway.reads, reads.user)) is None:
         return reads.log.reads
     for read in reads.log.reads:
         with suppress(StalePlan, SnapshotTooOld, BadRequest):

@@ -30,14 +30,14 @@ async def aggregate_behind_index(
     direct = await _behind_index(reads, ReadContext(number, gateway.host.shards), bound, bound.gathered)
     if direct is None:
         return None
-    bound.evaluator = direct.evaluator = EvaluatedBy.SHARDS
+    bound.outcome.evaluator = direct.outcome.evaluator = EvaluatedBy.SHARDS
     if bound.is_explained:
         return [await explain.direct(gateway, reads, direct, partial(_run, reads))]
     results = await gateway.statements.merge([direct], await _run(reads, [direct]), reads.user, reads.deadline)
-    reads.record(bound.is_further_part)
-    bound.row_count = direct.row_count
-    bound.rows_read = reads.row_count + direct.rows_read
-    bound.matches_by_table = direct.matches_by_table
+    reads.record(bound.caller.is_further_part)
+    bound.outcome.row_count = direct.outcome.row_count
+    bound.outcome.rows_read = reads.row_count + direct.outcome.rows_read
+    bound.outcome.matches_by_table = direct.outcome.matches_by_table
     return results
 
 
@@ -74,7 +74,7 @@ async def _behind_index(
 
 
 def _with_fragments(bound: BoundStatement, searched: TableDef, fragments: Fragments) -> BoundStatement:
-    direct = replace(bound, gathered=None, searched_table=searched)
+    direct = replace(bound, gathered=None, searched_table=searched, outcome=replace(bound.outcome))
     direct.merge = replace(bound.merge, is_partial=bool(bound.merge.sql))
     direct.fragments = fragments  # the constructor would take a single one for the whole statement
     return direct

@@ -9,7 +9,6 @@ long, or meets a value that only PostgreSQL can judge.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from functools import partial
 
 import msgspec
@@ -56,10 +55,10 @@ async def run_inline_plan(
     run = await finished_run(gateway, reads, context, bound, gathered)
     if run is None:
         return None
-    bound.evaluator = EvaluatedBy.GATEWAY
+    bound.outcome.evaluator = EvaluatedBy.GATEWAY
     returned = ShardRows([] if bound.is_explained else run.result, run.row_count)
     result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, returned)))
-    return GatherResult(result, run.row_count, checks=run.checks, effects=bound.effects)
+    return GatherResult(result, run.row_count, checks=run.checks, effects=bound.outcome.effects)
 
 
 async def finished_run(
@@ -123,7 +122,7 @@ async def _insert(
     run look for the conflicts first, which takes one more step.
     """
     await draw(gateway.sequences.source_for(access), context, gathered, reads.deadline, gathered.lock_timeout_ms)
-    bound.effects = drawn_values(gathered)
+    bound.outcome.effects = drawn_values(gathered)
     for skips_conflicts in (False, True):
         run = InsertRun(plan, gathered, context, gateway.statements.seed())
         run.skips_conflicts = skips_conflicts
@@ -143,7 +142,7 @@ async def _insert(
         else:
             access.buffered = access.buffered + run.buffered
             return run
-    bound.effects = []
+    bound.outcome.effects = []
     return None
 
 
@@ -155,7 +154,7 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
     """
     access = reads.access
     try:
-        with access.atomic(SAVEPOINT) if access.takes_locks else nullcontext():
+        with access.atomic(SAVEPOINT):
             rounds = run.rounds()
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.

@@ -139,7 +139,7 @@ async def search_by_key(
     try:
         with access.atomic(_KEYS_SAVEPOINT) if key_count > 1 else nullcontext():
             results = await work()
-            if 0 < bound.row_count < key_count:
+            if 0 < bound.outcome.row_count < key_count:
                 raise Restart(Reason.SEARCH_ABANDONED)
     except Conflict as error:
         if is_concurrent_update(error.info):  # the snapshot may lack that row, or have one that does not match
@@ -147,7 +147,7 @@ async def search_by_key(
         raise
     finally:
         access.session.probes = False
-    if key_count and not bound.row_count:
+    if key_count and not bound.outcome.row_count:
         await access.release_statement(deadline)
     return results
 

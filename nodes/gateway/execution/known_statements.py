@@ -33,7 +33,7 @@ from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundStatement, GatherStatement, InlineSelect, PlanKind
+from nodes.sql.plan import BoundStatement, Caller, GatherStatement, InlineSelect, PlanKind
 from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values.text_format import writers_for, written_rows
@@ -42,6 +42,7 @@ from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
 from txstore.protocol.requests import Isolation, Statement, StatementContext, TxnState, Value
+from txstore.protocol.roles import NAME_BYTES
 
 KNOWN_BYTES = 64 << 20
 # These estimate the memory of a known statement with its plan, which may outlast its place in the cache of plans.
@@ -109,7 +110,7 @@ class KnownStatement:
             return None
         finally:
             LOOP_BUDGET.end()
-        bound.set_sender(self._context, application)
+        bound.caller = Caller(self._context.database, self._context.role_id, application[:NAME_BYTES])
         if self._needs_grants:
             bound.have_shards_check_grants()
         return bound
@@ -302,7 +303,7 @@ class ReadRun:
             if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:
                 await reads.validate_plan()
                 reads.record()
-                self.bound.rows_read = reads.row_count
+                self.bound.outcome.rows_read = reads.row_count
                 self._selected = selected
         except StoreError, StalePlan:
             return
@@ -318,7 +319,7 @@ class ReadRun:
             host = self._gateway.host
             seconds = (host.env.clock_us() - self.begun_us) / 1e6
             self.known.declined = 0
-            self.bound.row_count = len(rows)
+            self.bound.outcome.row_count = len(rows)
             self._gateway.statistics.record_run(
                 [self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops
             )
@@ -335,7 +336,7 @@ class ReadRun:
             return None
         if len(by_shard) == 1:
             answer = decode_rows(by_shard.popitem()[1])[0]
-            self.bound.rows_read = answer.scanned
+            self.bound.outcome.rows_read = answer.scanned
             return written_rows(answer.rows, self.known.writers)
         self.bound.as_text = True
         with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):

@@ -51,7 +51,7 @@ class StepRun:
         has_succeeded = await access.try_statement(self._evaluate(access, deadline), probes=searches)
         self.known.declined = 0 if has_succeeded else self.known.declined + 1
         # Under READ COMMITTED, a search that has found no row keeps no lock either.
-        if not has_succeeded or (searches and not bound.row_count):
+        if not has_succeeded or (searches and not bound.outcome.row_count):
             await access.release_statement(deadline)
         if not has_succeeded and bound.gathered is not None:
             await self._give_back(bound.gathered)
@@ -65,8 +65,8 @@ class StepRun:
             result = decoded((await access.run_on_latest({shard: [fragment]}, deadline))[shard])[0]
         else:
             result = await self._run_inline_plan(access, bound.gathered, deadline)
-        bound.row_count = result.row_count
-        bound.rows_read = result.scanned
+        bound.outcome.row_count = result.row_count
+        bound.outcome.rows_read = result.scanned
         self.rows = try_inline(bytes_of(result), partial(written_rows, result.rows, self.known.writers))
         if self.rows is None:
             raise NeedsPostgres("the event loop cannot encode its rows")

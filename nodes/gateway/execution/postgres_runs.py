@@ -108,7 +108,7 @@ class PostgresRuns:
         execution = self._execution
         ranges = await execution.sequence_ranges()
         execution.ranges = None
-        execution.bound.effects = effects = self._part.effects + outcome.effects
+        execution.bound.outcome.effects = effects = self._part.effects + outcome.effects
         if outcome.error is not None and execution.gathered.session and not execution.bound.is_explained:
             outcome.error.detail[EFFECTS] = execution.reads.access.earlier_effects() + effects
         if (stopped := stopped_statement(outcome.error)) is not None:

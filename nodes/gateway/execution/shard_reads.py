@@ -153,7 +153,7 @@ class ShardReads:
         self.log: ReadLog | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0  # how many rows the shards have scanned or returned
-        self.rows_by_table: dict[int, int] = {}  # is shared with `BoundStatement.rows_by_table`
+        self.rows_by_table: dict[int, int] = {}  # is shared with `RunOutcome.rows_by_table`
         self.matches_by_table: dict[int, int] = {}  # likewise
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
         self.grants: list[tuple[str, int, int]] = []  # the entries that give the role its privileges, until confirmed
@@ -179,10 +179,10 @@ class ShardReads:
     def rely_on_plan(self, bound: BoundStatement) -> None:
         """Has the next round check all that the statement was planned with."""
         self.absent = bound.absent
-        if bound.wanted_indexes:
-            self.rows_by_table = {wanted.table_id: 0 for wanted in bound.wanted_indexes}
-            bound.rows_by_table = self.rows_by_table
-            bound.matches_by_table = self.matches_by_table
+        if bound.labels.wanted_indexes:
+            self.rows_by_table = {wanted.table_id: 0 for wanted in bound.labels.wanted_indexes}
+            bound.outcome.rows_by_table = self.rows_by_table
+            bound.outcome.matches_by_table = self.matches_by_table
         if (gathered := bound.gathered) is not None:
             self.estimator.context = gathered.plan.context if bound.is_explained else None
             self.grants = gathered.grants

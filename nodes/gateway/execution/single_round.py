@@ -59,7 +59,7 @@ async def single_round(
     steps = try_inline(size, lambda: insert.steps(insert.evaluate()))
     if steps is None or len(steps) != 1 or bound.expect_rows not in (-1, insert.row_count):
         return None
-    bound.effects = drawn_values(gathered)
+    bound.outcome.effects = drawn_values(gathered)
     entries = [(id, version) for _, id, version in gathered.entries]
     # One shard is enough to check that the plan is current.
     next(iter(steps[0].values())).append(plan_check(entries, gathered.absent))
@@ -150,11 +150,11 @@ class SingleRound:
                 # A fragment returns the number of its rows, and then these rows packed.
                 parents = [row[1] for shard, position in places for row in decoded(by_shard[shard])[position].rows]
                 _verify_parents(check, parents, insert.added)
-        self._bound.row_count = returned.row_count
+        self._bound.outcome.row_count = returned.row_count
         result = as_result(self._bound, returned)
         gathered = self._bound.gathered
         if gathered is not None and gathered.session:
-            result.effects = self._bound.effects
+            result.effects = self._bound.outcome.effects
         return result
 
 

@@ -88,7 +88,7 @@ class Execution:
             raise failure or StoreError.of(outcome.error)
         if due := self.reads.access.defer(self.checks, self.gathered):
             await self.reads.check(due)
-        bound.row_count = outcome.row_count
+        bound.outcome.row_count = outcome.row_count
         has_wrong_count = bound.expect_rows >= 0 and bound.expect_rows != outcome.row_count
         if has_wrong_count and not bound.is_explained:
             raise ExpectationFailed.of_rows(bound.expect_rows, outcome.row_count)

@@ -296,10 +296,10 @@ class StatementProcessor:
             encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
             results, counts = await self.in_worker(MergeRows(bound_statements, encoded), user, deadline)
             for number, bound in enumerate(bound_statements):
-                bound.row_count, bound.rows_read = counts[number]
+                bound.outcome.row_count, bound.outcome.rows_read = counts[number]
         else:
             for number, bound in enumerate(bound_statements):
-                bound.row_count = results[number].row_count
+                bound.outcome.row_count = results[number].row_count
         return results
 
     def refresh_catalog(self, deadline: int) -> Future[None]:

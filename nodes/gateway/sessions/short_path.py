@@ -177,14 +177,14 @@ class ShortPath:
             raise
         if step.rows is None:
             return False
-        for effect in step.bound.effects:
+        for effect in step.bound.outcome.effects:
             session.runner.record_sequence(effect)
         channel = session.channel
         channel.skip(self._length)
         if step.known.columns or step.bound.kind == PlanKind.SELECT:
             channel.send(step.known.description)
             channel.send(messages.text_rows(step.rows, UTF8))
-        channel.send(framed(b"C", f"{_TAGS[step.bound.kind]} {step.bound.row_count}\0".encode()))
+        channel.send(framed(b"C", f"{_TAGS[step.bound.kind]} {step.bound.outcome.row_count}\0".encode()))
         return True
 
     async def answer(self, read: ReadRun) -> bool:

@@ -26,7 +26,7 @@ from nodes.messages import LockWaited
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import INTENTION_MODES
 from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, PreparedRequest, WantedIndex
-from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.prepare import RESERVED_PREFIX, caller_of
 from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
 from txstore.protocol import ids
@@ -129,30 +129,30 @@ class StatementStatistics:
                 continue
             share_s = max(seconds, 0.0) / len(bound_statements)
             counts.total_s += share_s
-            evaluator = bound.evaluator
+            evaluator = bound.outcome.evaluator
             if bound.gathered is None:
                 evaluator = EvaluatedBy.POSTGRES if bound.kind == PlanKind.DDL else EvaluatedBy.SHARDS
-            if not bound.is_further_part:
+            if not bound.caller.is_further_part:
                 counts.calls += 1
                 counts.evaluators[evaluator] = counts.evaluators.get(evaluator, 0) + 1
                 number = latency_bin(share_s)
                 counts.latencies[number] = counts.latencies.get(number, 0) + 1
-            if bound.outline and counts.text != OTHER_STATEMENTS:
-                counts.plan = bound.outline
+            if bound.labels.outline and counts.text != OTHER_STATEMENTS:
+                counts.plan = bound.labels.outline
             if not is_failed:
                 # The shards do not measure short searches, which read about the rows that they find.
                 if bound.kind != PlanKind.INSERT:
-                    rows_read = max(bound.rows_read, bound.row_count)
+                    rows_read = max(bound.outcome.rows_read, bound.outcome.row_count)
                 else:
-                    rows_read = 0 if bound.gathered is None else bound.rows_read
-                counts.rows += bound.row_count
+                    rows_read = 0 if bound.gathered is None else bound.outcome.rows_read
+                counts.rows += bound.outcome.row_count
                 counts.rows_read += rows_read
                 if not (self._is_own(bound, user) if counts.text == OTHER_STATEMENTS else counts.is_own):
                     self.totals.record_run(bound, share_s, rows_read)
-                    self.evaluated[evaluator] += not bound.is_further_part
+                    self.evaluated[evaluator] += not bound.caller.is_further_part
                 # Only an application's own calls on its tables can get advice.
-                if bound.outline and not (counts.is_own or bound.is_explained):
-                    if bound.wanted_indexes and not bound.is_further_part:
+                if bound.labels.outline and not (counts.is_own or bound.is_explained):
+                    if bound.labels.wanted_indexes and not bound.caller.is_further_part:
                         self._record_scans(bound, user)
                     if (
                         loops is not None
@@ -167,7 +167,7 @@ class StatementStatistics:
             if bound.gathered is None:
                 self.record_access(bound.fragments.items())
                 if bound.fragments and not is_failed:
-                    self.tables.record_fragment(next(iter(bound.fragments.values())), bound.rows_read)
+                    self.tables.record_fragment(next(iter(bound.fragments.values())), bound.outcome.rows_read)
 
     def record_planning(
         self, statements: list[Statement], prepared: PreparedRequest, user: int, seconds: float
@@ -176,8 +176,7 @@ class StatementStatistics:
         numbers = [number for number in range(len(prepared.bound_statements)) if number not in prepared.same_plan_as]
         for number in numbers:
             # A client may have a text described before it runs it, and that is when it is planned.
-            bound = replace(prepared.bound_statements[number], description=None)
-            bound.set_sender(statements[number].context, statements[number].application)
+            bound = replace(prepared.bound_statements[number], description=None, caller=caller_of(statements[number]))
             if (counts := self._counts(bound, user)) is None:
                 continue
             share_s = max(seconds, 0.0) / len(numbers)
@@ -191,31 +190,31 @@ class StatementStatistics:
     def record_end(self, bound: BoundStatement, user: int, error: StoreError | None) -> None:
         """Counts the end of the transaction that has run `bound`, unless it is an SQL session's, which does that."""
         is_counted = bound.description is None and not bound.reserved_table.startswith(SYSTEM_PREFIX)
-        if is_counted and not bound.is_further_part and not self._is_own(bound, user):
-            self.totals.record_end(bound.database, is_committed=error is None)
+        if is_counted and not bound.caller.is_further_part and not self._is_own(bound, user):
+            self.totals.record_end(bound.caller.database, is_committed=error is None)
             if error is not None:
-                self.totals.record_error(bound.database, error)
+                self.totals.record_error(bound.caller.database, error)
 
     def _record_scans(self, bound: BoundStatement, user: int) -> None:
         """Counts a call for each index that its plan lacks, unless it has read little of that table."""
-        for wanted in bound.wanted_indexes:
-            rows_read = bound.rows_read
-            if bound.rows_by_table is not None and wanted.gain != IndexGain.OTHER_START:
-                rows_read = bound.rows_by_table[wanted.table_id]
+        for wanted in bound.labels.wanted_indexes:
+            rows_read = bound.outcome.rows_read
+            if bound.outcome.rows_by_table is not None and wanted.gain != IndexGain.OTHER_START:
+                rows_read = bound.outcome.rows_by_table[wanted.table_id]
             if rows_read < MIN_SCANNED_ROWS or wanted.table.startswith(RESERVED_PREFIX):
                 continue
             if (matches := self._matches(bound, wanted)) is None:
                 continue
-            key = (bound.text, bound.namespace, wanted.ddl, wanted.version)
+            key = (bound.text, bound.labels.namespace, wanted.ddl, wanted.version)
             if key not in self._scans and self._admit_suspect(user):
                 self._scans[key] = ScanCounts(
                     bound.text,
-                    bound.database,
+                    bound.caller.database,
                     wanted.table,
                     wanted.version,
                     wanted.columns,
                     wanted.ddl,
-                    namespace=bound.namespace,
+                    namespace=bound.labels.namespace,
                 )
             if (counts := self._scans.get(key)) is not None:
                 counts.calls += 1
@@ -228,9 +227,9 @@ class StatementStatistics:
         A run on cached tables does not tell. But the statement has run on the shards before, so that number serves.
         """
         if wanted.gain != IndexGain.SUMMARIZED:
-            return bound.row_count
+            return bound.outcome.row_count
         key = (bound.text, wanted.table_id)
-        matches = (bound.matches_by_table or {}).get(wanted.table_id, self._known_matches.pop(key, None))
+        matches = (bound.outcome.matches_by_table or {}).get(wanted.table_id, self._known_matches.pop(key, None))
         if matches is not None:
             self._known_matches[key] = matches
             if len(self._known_matches) > MAX_KNOWN_MATCHES:
@@ -307,11 +306,18 @@ class StatementStatistics:
         """
         if bound.description is not None or bound.reserved_table.startswith(SYSTEM_PREFIX):
             return None
-        key = (bound.text, bound.namespace, bound.application, bound.role_id, user, bound.is_internal)
+        key = (
+            bound.text,
+            bound.labels.namespace,
+            bound.caller.application,
+            bound.caller.role_id,
+            user,
+            bound.caller.is_internal,
+        )
         counts = self._statements.get(key)
         if counts is not None:
             return counts
-        text_key = (bound.text, bound.namespace, bound.role_id, user, bound.is_internal)
+        text_key = (bound.text, bound.labels.namespace, bound.caller.role_id, user, bound.caller.is_internal)
         first = self._first_of_text.get(text_key)
         if first is None:
             self._texts_of_user[user] += 1
@@ -321,11 +327,13 @@ class StatementStatistics:
             # Many programs put their process id into their name. The text's figures matter more than its senders.
             first.application = SEVERAL_APPLICATIONS
             return first
-        application = bound.application.replace("\0", "")  # Django's database may refuse this character
-        role = self._role_name(bound.role_id)
+        application = bound.caller.application.replace("\0", "")  # Django's database may refuse this character
+        role = self._role_name(bound.caller.role_id)
         is_own = self._is_own(bound, user)
-        counts = StatementCounts(bound.text, database=bound.database, application=application, role=role, is_own=is_own)
-        counts.namespace = bound.namespace
+        counts = StatementCounts(
+            bound.text, database=bound.caller.database, application=application, role=role, is_own=is_own
+        )
+        counts.namespace = bound.labels.namespace
         self._statements[key] = counts
         if first is None:
             self._first_of_text[text_key] = counts
@@ -333,7 +341,7 @@ class StatementStatistics:
 
     def _is_own(self, bound: BoundStatement, user: int) -> bool:
         """Returns whether txstore itself has sent the statement."""
-        if bound.is_internal or user == ids.MAX_USER:  # the monitoring checks the invariants as that user
+        if bound.caller.is_internal or user == ids.MAX_USER:  # the monitoring checks the invariants as that user
             return True
         if user == 0:
             return _is_housekeeping(bound)

@@ -52,8 +52,8 @@ class Series:
 
     def __init__(self, bound: BoundStatement, txn: str, parent: Series | None, now: int) -> None:
         self.text = bound.text
-        self.database = bound.database
-        self.namespace = bound.namespace
+        self.database = bound.caller.database
+        self.namespace = bound.labels.namespace
         self.kind = bound.kind
         self.begun_at = now
         self.called_at = now
@@ -120,7 +120,7 @@ class LoopFinder:
 
         Returns True if its series has become long enough for a loop. Then call `end_quiet` from time to time.
         """
-        if bound.is_further_part:
+        if bound.caller.is_further_part:
             self._on_further_rows(bound)
             return False
         self._position += 1
@@ -152,12 +152,12 @@ class LoopFinder:
         series.called_at = now
         series.txn = txn
         series.calls += 1
-        series.rows += bound.row_count
-        series.last_rows = bound.row_count
+        series.rows += bound.outcome.row_count
+        series.last_rows = bound.outcome.row_count
         series.total_s += seconds
         if series.calls == MIN_CALLS:
             series.comment = self._comment()
-        if bound.row_count >= MIN_CALLS and bound.kind == PlanKind.SELECT:
+        if bound.outcome.row_count >= MIN_CALLS and bound.kind == PlanKind.SELECT:
             self._many_rows = series
             self._many_rows_position = self._position
         return series.calls == MIN_CALLS
@@ -166,9 +166,9 @@ class LoopFinder:
         """Adds a later page of a result, as of a cursor, to the rows that the loops over it may have."""
         for series in self._series.values():
             if series.text == bound.text:
-                series.last_rows += bound.row_count
+                series.last_rows += bound.outcome.row_count
             elif series.parent == bound.text:
-                series.parent_rows += bound.row_count
+                series.parent_rows += bound.outcome.row_count
 
     def end_quiet(self, now: int) -> bool:
         """Ends the long series that have paused, as on a connection that is kept. Returns whether one remains."""

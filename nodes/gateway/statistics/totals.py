@@ -42,19 +42,21 @@ class CumulativeCounters:
 
     def record_run(self, bound: BoundStatement, seconds: float, rows_read: int) -> None:
         """Counts a statement that has succeeded."""
-        database = self._database(bound.database)
-        if database is None or database.namespace != bound.namespace:  # the name has passed to another one meanwhile
+        database = self._database(bound.caller.database)
+        if (
+            database is None or database.namespace != bound.labels.namespace
+        ):  # the name has passed to another one meanwhile
             return
         database.active_time += seconds * 1_000
         database.tup_returned += rows_read
         if bound.kind == PlanKind.SELECT and not bound.is_explained:
-            database.tup_fetched += bound.row_count
-        key = (database.namespace, bound.role_id, bound.generic_text or bound.text)
+            database.tup_fetched += bound.outcome.row_count
+        key = (database.namespace, bound.caller.role_id, bound.labels.generic_text or bound.text)
         totals = self._statements.get(key) or self._add_statement(key)
-        totals.rows += bound.row_count
+        totals.rows += bound.outcome.row_count
         totals.total_s += seconds
         totals.squares += seconds * seconds
-        if not bound.is_further_part:
+        if not bound.caller.is_further_part:
             totals.calls += 1
             if seconds < totals.shortest_s:
                 totals.shortest_s = seconds
@@ -63,7 +65,7 @@ class CumulativeCounters:
 
     def record_planning(self, bound: BoundStatement, seconds: float) -> None:
         """Counts a plan that was made for a statement."""
-        key = (bound.namespace, bound.role_id, bound.generic_text or bound.text)
+        key = (bound.labels.namespace, bound.caller.role_id, bound.labels.generic_text or bound.text)
         totals = self._statements.get(key) or self._add_statement(key)
         totals.plans += 1
         totals.planning_s += seconds

@@ -17,7 +17,7 @@ from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import Lock
-from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
+from nodes.sql.plan import BoundStatement, Caller, MergePlan, PlanKind, PlanLabels
 from nodes.sql.schema import BIGINT, ColumnDef, TableDef
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import Statement
@@ -41,7 +41,9 @@ def new_statistics() -> StatementStatistics:
 
 def update(statistics: StatementStatistics, text: str, key: int = 1, user: int = 1, **fields: Any) -> None:
     fragment = Fragment(0, "", [], [(7, 1)], [Lock(7, b"", "IX"), Lock(7, keys.encode([BIGINT], [key]), "X")], True)
-    bound = BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text, namespace="", **fields)
+    bound = BoundStatement(PlanKind.UPDATE, {2: fragment}, MergePlan(), (), -1, text=text)
+    bound.labels = PlanLabels(namespace="")
+    bound.caller = Caller(**fields)
     statistics.record_run([bound], user, "t1", 0.5, is_failed=False, loops=None)
 
 

@@ -39,7 +39,7 @@ NO_USAGE = Usage(frozenset(), frozenset(), frozenset(), False)
 
 def usage_of(bound_statements: list[BoundStatement]) -> Usage:
     """Returns the usage of a query that has run."""
-    gathered = (bound_statements[0].discovered or bound_statements[0].gathered) if bound_statements else None
+    gathered = (bound_statements[0].outcome.discovered or bound_statements[0].gathered) if bound_statements else None
     if gathered is None or not (gathered.plan.runs_code or gathered.plan.sequences or gathered.plan.filters_by_calls):
         return NO_USAGE
     sequences = frozenset([sequence.id for sequence, count in gathered.plan.sequences if count])
@@ -48,13 +48,15 @@ def usage_of(bound_statements: list[BoundStatement]) -> Usage:
 
 
 def _written_ids(bound: BoundStatement) -> list[int]:
-    if (gathered := bound.discovered or bound.gathered) is not None:
+    if (gathered := bound.outcome.discovered or bound.gathered) is not None:
         return [gathered.plan.tables[at].table.id for at in gathered.plan.written]
     return [] if bound.kind == PlanKind.SELECT else bound.entry_ids
 
 
 def _used_ids(bound: BoundStatement) -> list[int]:
-    return bound.entry_ids if bound.discovered is None else [id for _, id, _ in bound.discovered.entries]
+    return (
+        bound.entry_ids if bound.outcome.discovered is None else [id for _, id, _ in bound.outcome.discovered.entries]
+    )
 
 
 class UnfetchedRows:
