@@ -41,7 +41,7 @@ CLOCKS = 2  # the time of the statement, and then that of its transaction
 # -- pushdown
 
 
-class KeyRoute(msgspec.Struct, array_like=True):
+class KeyRoute(msgspec.Struct, array_like=True, frozen=True):
     """Says which nodes of the lock tree a statement names, and so which shards it needs.
 
     `key_columns` lists the first `depth` columns of the primary key, and then the other columns of the shard key if
@@ -59,7 +59,7 @@ class KeyRoute(msgspec.Struct, array_like=True):
     is_scan: bool = False  # see `Fragment`
 
 
-class ShardSql(msgspec.Struct, array_like=True):
+class ShardSql(msgspec.Struct, array_like=True, frozen=True):
     """Holds SQL in the engine's dialect, which may be a whole statement or only some expressions.
 
     `current` reads the current rows, and `snapshot` those as of a timestamp. `condition` is the start and the end of
@@ -83,7 +83,7 @@ class Aggregation(StrEnum):
     OF_ROWS = "of rows"
 
 
-class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
+class SearchPlan(msgspec.Struct, array_like=True, tag="search", frozen=True):
     """Plans a SELECT, UPDATE or DELETE.
 
     A single shard runs `whole`. Several shards run `partial`, and the gateway runs `merged` over their rows, whose
@@ -107,7 +107,7 @@ class SearchPlan(msgspec.Struct, array_like=True, tag="search"):
         return self.locking is not None and self.locking.wait == WaitPolicy.SKIP_LOCKED
 
 
-class InsertPlan(msgspec.Struct, array_like=True, tag="insert"):
+class InsertPlan(msgspec.Struct, array_like=True, tag="insert", frozen=True):
     """Plans an INSERT that the shards run.
 
     `rows` has a pool position for each column of each row. The gateway evaluates the `computed` expressions, whose
@@ -352,14 +352,14 @@ MAX_INSERTED_ROWS = 50  # by an inline plan
 MAX_COUNTED_ROWS = 50_000  # see `GatherPlan.sequences_for`
 
 
-class InlinePlan(msgspec.Struct, array_like=True, dict=True):
+class InlinePlan(msgspec.Struct, array_like=True, dict=True, frozen=True):
     """The base of the plans by which the event loop runs a gathered statement without PostgreSQL (nodes/sql/inline/).
 
     It has a `__dict__`, in which a node caches what it has built to run the plan (`operators_of`).
     """
 
 
-class InlineSelect(InlinePlan, tag="select"):
+class InlineSelect(InlinePlan, tag="select", frozen=True):
     """Plans a SELECT for the event loop.
 
     The `query` runs over the rows that the plan's operators find (nodes/sql/inline/searches.py).
@@ -369,7 +369,7 @@ class InlineSelect(InlinePlan, tag="select"):
     folded: ShardSql  # see `InlineUpdate`
 
 
-class InlineInsert(InlinePlan, tag="insert"):
+class InlineInsert(InlinePlan, tag="insert", frozen=True):
     """Plans an INSERT for the event loop.
 
     The `query` computes `count` new rows, and returns those that satisfy NOT NULL and the CHECKs, each followed by the
@@ -388,7 +388,7 @@ class InlineInsert(InlinePlan, tag="insert"):
     arrays: list[int] = []
 
 
-class InlineUpdate(InlinePlan, tag="update"):
+class InlineUpdate(InlinePlan, tag="update", frozen=True):
     """Plans an UPDATE of one row by its key, for the event loop.
 
     It holds the pieces of SQL with which the row's shard updates it, and tells what that means for indexes and foreign
@@ -408,7 +408,7 @@ class InlineUpdate(InlinePlan, tag="update"):
     tries_one_round: bool  # `indexed_changes` is probably false, so the UPDATE alone is tried first
 
 
-class InlineChange(InlinePlan, tag="change"):
+class InlineChange(InlinePlan, tag="change", frozen=True):
     """Plans an UPDATE or a DELETE that searches its rows first, for the event loop.
 
     `search` returns each of the rows, followed by its new version unless the statement `is_delete`. `returning` runs
@@ -558,7 +558,7 @@ class ExplainFormat(StrEnum):
     YAML = "yaml"
 
 
-class Template(msgspec.Struct, array_like=True):
+class Template(msgspec.Struct, array_like=True, frozen=True):
     """Marks a plan in which literals have become parameters, so that it serves many texts (literals.py).
 
     `literals` says which literals of the text are the plan's last parameters. `casts` computes those casts of their
@@ -648,7 +648,7 @@ DecodedColumns = tuple[int, ...]
 """Positions of the result columns that must be converted for the client (`types.decoder`)."""
 
 
-class MergePlan(msgspec.Struct, array_like=True):
+class MergePlan(msgspec.Struct, array_like=True, frozen=True):
     """Describes how the shards' rows become one result.
 
     If `sql` is empty, the rows are concatenated. Otherwise it runs with `params` over the table `gathered`, which has

@@ -592,12 +592,11 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
     if plan.pushdown is not None and table is not None and _index_may_refuse(database, plan, table, query):
         plan.pushdown = None
     if plan.pushdown is not None and table is not None:
-        plan.pushdown.table = without_ddl(table)
+        plan.pushdown = msgspec.structs.replace(plan.pushdown, table=without_ddl(table))
         if isinstance(plan.pushdown, InsertPlan):
             roles = Roles(database.entries.table(ROLES_ENTRY))
-            plan.pushdown.shows_key = roles.may_see_key(
-                database.context.role_id, table, None, database.entries.database
-            )
+            shows_key = roles.may_see_key(database.context.role_id, table, None, database.entries.database)
+            plan.pushdown = msgspec.structs.replace(plan.pushdown, shows_key=shows_key)
         plan.entries = [(table.name, table.id, table.version)]
         plan.changed = [table.name] if changes else []
     return table

@@ -17,6 +17,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import prod
 
+from msgspec.structs import replace
+
 from nodes.sql import schema, tree
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
@@ -317,7 +319,7 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     tail = condition + select.groups() + select.sorts() + limits
     if table is None:
         whole = shard_sql(select.select_list() + tail)
-        whole.snapshot = whole.current
+        whole = replace(whole, snapshot=whole.current)
         return SearchPlan(None, None, pool.constants, whole, whole, limit_positions=limit_positions)
     locking = _locking(query)
     is_exclusive = bool(locking and locking.mode != LockMode.S)
@@ -326,9 +328,10 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     if skip_locked and limit_positions and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
     key_route = route(table, equalities, pool, is_exclusive, skip_locked=skip_locked)
-    key_route.is_scan = key_route.is_scan and not bounds_key(scope, query["jointree"]["quals"], table)
+    if key_route.is_scan and bounds_key(scope, query["jointree"]["quals"], table):
+        key_route = replace(key_route, is_scan=False)
     if locking and key_route.mode == LockMode.X:
-        key_route.mode = locking.mode
+        key_route = replace(key_route, mode=locking.mode)
     keys = []  # the plan locks a full key in advance, and the shard locks other rows as it finds them
     if locking and (skip_locked or (is_exclusive and key_route.depth < len(table.primary_key))):
         keys = [table.columns[position].sql for position in table.primary_key]
@@ -337,11 +340,10 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
     plan = SearchPlan(table, key_route, pool.constants, whole, whole, limit_positions=limit_positions, locking=locking)
     # A group can span shards unless its keys include the shard key.
     if select.is_grouped and not set(table.shard_by) <= {key.column for key in select.keys}:
-        _merge_groups(plan, table, Select(scope, query, is_merged=True), condition, limits)
+        plan = _merge_groups(plan, table, Select(scope, query, is_merged=True), condition, limits)
     elif select.order or limit_positions or query["distinctClause"]:
-        _merge_rows(plan, table, select, condition, limits, keys)
-    plan.aggregation = _aggregation(query, table, plan)
-    return plan
+        plan = _merge_rows(plan, table, select, condition, limits, keys)
+    return replace(plan, aggregation=_aggregation(query, table, plan))
 
 
 def _aggregation(query: Node, table: schema.TableDef, search: SearchPlan) -> Aggregation:
@@ -358,24 +360,24 @@ def _aggregation(query: Node, table: schema.TableDef, search: SearchPlan) -> Agg
 
 def _merge_rows(
     plan: SearchPlan, table: schema.TableDef, select: Select, condition: str, limits: str, keys: list[str]
-) -> None:
-    """Sets the partial and merged forms of a query whose rows the gateway only sorts, limits or makes distinct.
+) -> SearchPlan:
+    """Adds the partial and merged forms for a query whose rows the gateway only sorts, limits or makes distinct.
 
     The shards append the sort keys to each row, and then the `keys` by which they lock it.
     """
     head = select.select_list(*[key for key, _ in select.order], *keys)
     tail = condition + select.groups() + (select.sorts() + limits if limits else "")
     width = len(select.outputs)
-    plan.partial = _table_query(table, head, tail, condition)
-    plan.names = _names("c", width + len(select.order))
+    names = _names("c", width + len(select.order))
     order_by = _clause(
         " ORDER BY ", [f"c{width + number}{direction}" for number, (_, direction) in enumerate(select.order)]
     )
-    plan.merged = shard_sql(f"{select.head}{', '.join(plan.names[:width])} FROM {GATHERED}{order_by}{limits}")
+    query = shard_sql(f"{select.head}{', '.join(names[:width])} FROM {GATHERED}{order_by}{limits}")
+    return replace(plan, partial=_table_query(table, head, tail, condition), merged=query, names=names)
 
 
-def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, condition: str, limits: str) -> None:
-    """Sets the partial and merged forms of a query whose groups can span shards.
+def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, condition: str, limits: str) -> SearchPlan:
+    """Adds the partial and merged forms for a query whose groups can span shards.
 
     The shards also group by the arguments of DISTINCT aggregates, so that the gateway gets each of their values.
     """
@@ -383,9 +385,9 @@ def _merge_groups(plan: SearchPlan, table: schema.TableDef, merged: Select, cond
     distinct = [f"coalesce({argument}, NULL)" for argument in merged.distinct]
     head = "SELECT " + ", ".join([*(key.sql for key in merged.keys), *distinct, *partials, "count(*)"])
     tail = condition + _clause(" GROUP BY ", [*map(_as_key, merged.keys), *distinct])
-    plan.partial = _table_query(table, head, tail, condition)
-    plan.names = (*_names("k", len(merged.keys)), *_names("d", len(distinct)), *_names("c", len(partials)), MATCHES)
-    plan.merged = shard_sql(f"{merged.select_list()} FROM {GATHERED}{merged.groups()}{merged.sorts()}{limits}")
+    names = (*_names("k", len(merged.keys)), *_names("d", len(distinct)), *_names("c", len(partials)), MATCHES)
+    query = shard_sql(f"{merged.select_list()} FROM {GATHERED}{merged.groups()}{merged.sorts()}{limits}")
+    return replace(plan, partial=_table_query(table, head, tail, condition), merged=query, names=names)
 
 
 def _names(letter: str, count: int) -> tuple[str, ...]:
@@ -545,9 +547,11 @@ def _change(scope: Scope, query: Node, table: schema.TableDef, entries: Catalog,
         head += ", ".join(f"{table.columns[position].sql} = {item.sql}" for position, item in changes.items())
     pool = ConstantPool(scope.parameters)
     key_route = route(table, equalities, pool, writes=True, changed=list(changes))
-    key_route.is_scan = key_route.is_scan and not bounds_key(scope, query["jointree"]["quals"], table)
+    if key_route.is_scan and bounds_key(scope, query["jointree"]["quals"], table):
+        key_route = replace(key_route, is_scan=False)
     whole = shard_sql(head + condition + returning)
-    whole.condition = (len(head), len(head) + len(condition)) if condition else (0, 0)
+    if condition:
+        whole = replace(whole, condition=(len(head), len(head) + len(condition)))
     return SearchPlan(table, key_route, pool.constants, whole, whole)
 
 
