@@ -48,6 +48,7 @@ _HAS_LITERAL = re.compile(r"""'|(?<![\w"])[0-9]""")
 # These functions are not immutable, but none of their arguments names an object.
 _TAKES_VALUES = re.compile(
     r"pg_(try_)?advisory_\w+|pg_notify|\w*to_ts(query|vector)|concat(_ws)?|jsonb?_build_\w+|generate_series|date_trunc"
+    r"|to_jsonb?|to_char|format|array_to_string"
 )
 _TAKES_KEYWORD = ("date_trunc", "date_part", "extract", "timezone")  # the first argument is a unit or a zone
 

@@ -100,18 +100,19 @@ class _TemplateMaker:
         typed = self._typed
         if not self._has_same_literals or typed.plan.is_explained or not typed.plan.is_reusable:
             return []
-        if typed.runs_code and typed.plan.kind not in _WRITES:
-            return []
         if self._database.reads_catalogs(typed.identifiers, typed.referenced):
             return []
         finder = CandidateFinder(self._database, self._split, typed.query)
         self._ties = finder.ties
         # A long list may only be an array, because the analysed text lacks most of its values.
-        return [
+        candidates = [
             candidate
             for candidate in finder.candidates
             if candidate.element < 0 or not self._whole.is_long(candidate.literal)
         ]
+        if typed.runs_code and typed.plan.kind not in _WRITES:  # a function may take a string for an object's name
+            return [candidate for candidate in candidates if "'" not in self._split.literals[candidate.literal]]
+        return candidates
 
     def _is_good(self, plan: Plan, risk: Risk) -> bool:
         """Returns whether a template may stand for the own plan (rule 3). `risk` is the highest of its candidates."""

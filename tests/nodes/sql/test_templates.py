@@ -26,6 +26,7 @@ SCHEMA = """CREATE TABLE t (id bigint PRIMARY KEY, a int, s varchar(5), n numeri
     CREATE TABLE prices (price numeric PRIMARY KEY);
     CREATE TABLE visits (id serial PRIMARY KEY, t_id bigint REFERENCES t, s varchar(5), ip inet, tags text[], j jsonb,
         ok bool, took interval);
+    CREATE FUNCTION job_count(bigint) RETURNS bigint STABLE RETURN (SELECT count(*) FROM jobs WHERE t_id = $1);
     CREATE INDEX ON jobs (t_id);
     CREATE INDEX ON jobs (rank) WHERE state = 'new';
     CREATE INDEX ON jobs ((name || 'y'));
@@ -162,6 +163,9 @@ CASES = [
     ("SELECT DISTINCT a + @ FROM t WHERE id < 9 ORDER BY a + 1", "1", "2"),
     ("SELECT id FROM t WHERE id = 99 AND a = 1 / @", "1", "0"),
     ("SELECT $$ = @ $$, /* ' */ id FROM t WHERE id = @ /* ' */", "1", "2"),
+    ("UPDATE t SET j = jsonb_set(j, '{n}', to_jsonb(@::int)) WHERE id = 9 RETURNING j", "1|2", "2147483648"),
+    ("SELECT to_char(n, @), format(@, s) FROM t WHERE id = 3", "'9.9'|'%s!'|''", "'%x'|'9.9.9'"),
+    ("SELECT id, job_count(id) FROM t WHERE id IN (@, 3) AND a < @ ORDER BY 1", "1|2|99", "-1"),
 ]
 
 
