@@ -12,7 +12,7 @@ that it looks for, so its result and its writes count.
 A statement's *execution profile* is what the gateway remembers of its last execution: the tables that it wrote, and the
 values that it drew from sequences. A write by key that has a profile begins with its own rows. If its triggers have
 read no rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit
-trigger takes one run.
+trigger takes one run. The first run also gets the rows that the code is expected to look up (expected_rows.py).
 
 A run that lacks rows may take a branch that the real one does not take. If it has rows that its caller may not read,
 the keys that it looks for there may be secrets, which a lock would give away. So its reads are first *previewed* in a
@@ -35,6 +35,7 @@ from msgspec.structs import replace
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import extended
+from nodes.gateway.execution.expected_rows import read_expected
 from nodes.gateway.execution.postgres_runs import PostgresRuns
 from nodes.gateway.execution.row_marks import lock_chosen
 from nodes.gateway.execution.row_set import MAX_IN_MEMORY_BYTES, GatheredRows
@@ -45,7 +46,8 @@ from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
-from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, ExecutionProfile
+from nodes.postgres.routines.code import EvaluateCode
+from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.access import write_refusal
@@ -123,6 +125,8 @@ class CodeRunner:
         self._preview: _Preview | None = None  # if some of the rows are only previewed
         self._unlocked_reads: ShardReads | None = None  # serves the reads while they are previewed
         self._has_guessed = False  # it has taken values of sequences before its first run
+        # By the id of their table, the rows that the first run gets by a guess, until its scans have found them.
+        self._expected: dict[int, list[bytes]] = {}
 
     @property
     def _plan(self) -> GatherPlan:
@@ -160,21 +164,26 @@ class CodeRunner:
                 self._rows.delete_files()
 
     async def _anticipate(self, profile: ExecutionProfile) -> None:
-        """Reads the statement's own rows, and takes the values that the profile predicts, before the first run.
+        """Reads the statement's own rows, and gets the rows and values that the profile predicts, before the first run.
 
         Its *own* rows are those that it names by key, as opposed to those that its triggers look for. PostgreSQL has
         not checked the role's privileges yet. But the statement has a profile only if it has succeeded with this role
         and this catalog, so it may lock these rows.
         """
         row_count = 1
+        own_rows: Fetched | None = None
         if (scan := self._plan.own_scan) is not None:
             self._execution.plan = replace(self._plan, scans=[scan])
             self._marks.note(self._plan)
             fetched = await self._try_fetch([await self._read_plan(0, {})])
             if fetched is None or fetched[0].size > MAX_ANTICIPATED_BYTES:
                 return
-            self._rows.add(scan.table, fetched[0].packed)
-            row_count = sum([batch.row_count for batch in fetched[0].batches])
+            own_rows = fetched[0]
+            self._rows.add(scan.table, own_rows.packed)
+            row_count = sum([batch.row_count for batch in own_rows.batches])
+        for table, packed in await read_expected(self._execution, profile.lookups, own_rows):
+            self._expected[table.id] = list(dict.fromkeys([*self._expected.get(table.id, []), *packed]))
+            self._gathered.entries = [*self._gathered.entries, (table.name, table.id, table.version)]
         if not profile.is_steady or not profile.draws or not row_count:
             return
         # The rows are locked first, so that statements on the same row get their values in the order in which they run.
@@ -200,6 +209,8 @@ class CodeRunner:
         Code that reads rows or takes locks must draw its values after that, so its profile gets none. `before` is the
         profile of the previous execution.
         """
+        if self._bound.reads_only:  # whatever else it has met was in a branch that missing rows had led to
+            return ExecutionProfile([], [], set(), lookups=profile.lookups)
         has_own_scan = self._plan.own_scan is not None
         takes_locks = self._discovery.table_locks or any(
             effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK) for effect in outcome.effects
@@ -225,13 +236,14 @@ class CodeRunner:
         """
         bound = self._bound
         gathered = self._gathered
-        access = self._writer
-        if bound.reads_only or gathered.unused or access is None:
+        writer = self._writer
+        if gathered.unused or self._execution.catalog_ts or self._reads.access.layer.version or bound.is_explained:
             return b""
-        if access.catalog is not None or access.sequences:
+        if writer is not None and (writer.catalog is not None or writer.sequences):
             return b""
         triggers = sorted({event.trigger for event in self._discovery.events})
         parts = [bound.text, self._gateway.catalog.version, self._plan.context, gathered.entries, triggers]
+        parts += [bound.reads_only, self._plan.parameters]
         return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
     def _adopt(self, plan: GatherPlan) -> None:
@@ -253,7 +265,7 @@ class CodeRunner:
         self._discovery.drawn = set(ranges.blocks())
         self._discovery.has_previews = self._preview is not None
         external = EvaluateExternal(work, self._rows.files, self._rows.directory)
-        return EvaluateCode(external, self._is_external, self._discovery)
+        return EvaluateCode(external, self._is_external, self._discovery, dict(self._expected))
 
     async def _supply(self, run: CodeResult) -> EvaluateCode | None:
         await self._follow_run(run)
@@ -291,7 +303,10 @@ class CodeRunner:
         self._require_writing(run.writes_at_once)
         self._limit_lock_waits(run.lock_timeout_ms)
         has_new_marks = self._follow_search(run)
-        if await self._read_more(run) or not run.is_complete or has_new_marks:
+        has_missed_rows = await self._read_more(run)
+        has_guessed_wrong = any(self._expected.values())
+        self._expected = {}
+        if has_missed_rows or has_guessed_wrong or not run.is_complete or has_new_marks:
             return True
         if run.table_lock is not None:
             discovery.table_locks[run.table_lock.key] = await self._lock_table(run.table_lock)
@@ -330,7 +345,12 @@ class CodeRunner:
         # again. Nor will it if rows that need locks are in temporary files.
         if self._discovery.is_replayed or any(table in self._rows.whole for table in self._marks.by_table):
             self._marks.require_range_locks()
-        return any(self._rows.in_memory[table] for table in self._marks.by_table if table not in marked_before)
+        return any(
+            self._rows.in_memory[table]
+            or (self._plan.tables[table].table.id in self._expected and table not in run.result.touched)
+            for table in self._marks.by_table
+            if table not in marked_before
+        )
 
     def _require_writing(self, writes: bool) -> None:
         """Raises SelectWrites if the code `writes`, although its statement runs as a read."""
@@ -700,6 +720,11 @@ class CodeRunner:
         Moves the table to files if memory would overflow.
         """
         rows = self._rows.in_memory[table]
+        # The last run has had the expected rows, so they are not new. A preview confirms none.
+        table_id = self._plan.tables[table].table.id
+        if table_id in self._expected and self._unlocked_reads is None:
+            self._rows.add(table, [piece for piece in self._expected[table_id] if piece in packed])
+            self._expected[table_id] = [piece for piece in self._expected[table_id] if piece not in packed]
         packed = [piece for piece in dict.fromkeys(packed) if piece not in rows]
         if sum(map(len, packed)) + self._rows.size > MAX_IN_MEMORY_BYTES:
             await self._write_whole_to_files(table)

@@ -19,7 +19,7 @@ from nodes.gateway.host import GatewayHost
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.gateway.tasks import Canceller
-from nodes.postgres.routines.code import ExecutionProfile
+from nodes.postgres.routines.discovery import ExecutionProfile
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request
 

@@ -34,17 +34,16 @@ from nodes.postgres.worker import with_database
 from nodes.sql import sequences
 from nodes.sql.gather.nested import NestedPlanner
 from nodes.sql.gather.planner import without_ddl
+from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import GatherPlan
 from nodes.sql.schema import EntryKind, SequenceState
-
-__all__ = ["CodeResult", "Discovery", "EvaluateCode", "ExecutionProfile"]
 
 STEADY_EXECUTIONS = 2  # after so many have found rows late, the next one is expected to
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
     """A task that makes one run of a statement with code. Unless it `is_external`, the rows fit in memory, and only the
-    `work` of `task` counts.
+    `work` of `task` counts. A first run also gets the `expected_rows` of its lookups, by the id of their table.
     """
 
     result_type: ClassVar[Any] = CodeResult
@@ -52,6 +51,7 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
     task: EvaluateExternal
     is_external: bool
     discovery: Discovery
+    expected_rows: dict[int, PackedRows] = {}
 
     def run(self, evaluator: Evaluator) -> CodeResult:
         work = self.task.work
@@ -60,32 +60,35 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
         work = self.task.work
         discovery = replace(self.discovery, profile=None)
+        if (profile := self.discovery.profile) is not None:
+            discovery.late_finds = profile.late_finds
+            discovery.earlier_lookups = profile.lookups
+            work = _expecting(database, work, profile, self.expected_rows)
+            keys = immediate_keys(work.gathered.plan, discovery)
+            discovery.exact_keys = profile.exact_keys & {reference.key.name for reference in keys}
         row_bytes = sum([len(piece) for packed in work.rows for piece in packed])
         if discovery.first_bytes is None:
             discovery.first_bytes = row_bytes
-        if (profile := self.discovery.profile) is not None:
-            discovery.late_finds = profile.late_finds
-            work = _expecting(database, work, profile)
-            keys = immediate_keys(work.gathered.plan, discovery)
-            discovery.exact_keys = profile.exact_keys & {reference.key.name for reference in keys}
         run = ExternalCodeRun(database, self.task) if self.is_external else CodeRun(database, work)
         whole_tables = {at for at, names in enumerate(self.task.files) if names}
-        expects_more_rows = profile is not None and profile.late_finds >= STEADY_EXECUTIONS
+        expects_more_rows = profile is not None and profile.late_finds >= STEADY_EXECUTIONS and not self.expected_rows
         outcome = run.discover(discovery, self.is_external, whole_tables, expects_more_rows)
         if outcome.profile is not None and row_bytes > discovery.first_bytes:
             outcome.profile = replace(outcome.profile, late_finds=discovery.late_finds + 1)
         return outcome
 
 
-def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, profile: ExecutionProfile) -> EvaluateGathered:
-    """Extends the task of a first run with the written tables and the sequences of the statement's profile. These
-    sequences start at arbitrary values.
+def _expecting(
+    database: EmbeddedDatabase, work: EvaluateGathered, profile: ExecutionProfile, expected_rows: dict[int, PackedRows]
+) -> EvaluateGathered:
+    """Extends the task of a first run with the written tables and the sequences of the statement's profile, and with
+    the `expected_rows`. These sequences start at arbitrary values.
     """
     catalog = database.entries
     plan = work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *profile.written]
-    key = _expecting, tuple([stored.table.name for stored in plan.tables]), tuple(names), plan.context
-    expected = database.derived(key, lambda: _writing_to(database, plan, names))
+    key = _expecting, tuple([stored.table.name for stored in plan.tables]), tuple(names), *expected_rows, plan.context
+    expected = database.derived(key, lambda: _extended(database, plan, names, list(expected_rows)))
     drawn = [
         without_ddl(entry)
         for entry in map(catalog.table, profile.sequences)
@@ -108,14 +111,21 @@ def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, profile: Exec
     fraction = xxhash.xxh3_64_intdigest(work.seed) / 2**64
     starts = [SequenceState(sequences.arbitrary_value(sequence, fraction), False) for sequence in drawn]
     own_rows = work.rows + [[] for _ in plan.tables[len(work.rows) :]]
-    return replace(work, gathered=gathered, rows=own_rows, seq_states=work.seq_states + starts)
+    all_rows = [packed + expected_rows.get(table.id, []) for table, packed in zip(tables, own_rows, strict=True)]
+    locked = {lookup.table_id for lookup in profile.lookups if lookup.locks} & expected_rows.keys()
+    marked = work.marked_tables + [at for at, table in enumerate(tables) if table.id in locked]
+    return replace(work, gathered=gathered, rows=all_rows, marked_tables=marked, seq_states=work.seq_states + starts)
 
 
-def _writing_to(database: EmbeddedDatabase, plan: GatherPlan, names: list[str]) -> GatherPlan:
-    """Returns a plan without a text, which has the tables of this one, and writes those with these names."""
+def _extended(database: EmbeddedDatabase, plan: GatherPlan, names: list[str], read_ids: list[int]) -> GatherPlan:
+    """Returns a plan without a text, which has the tables of this one and of the `read_ids`, and writes those with
+    these `names`.
+    """
     catalog = database.entries
     planner = NestedPlanner(
         GatherPlan("", [], plan.tables, context=plan.context), catalog, database.entry_of, database.names
     )
     planner.write_to([entry for entry in map(catalog.table, names) if entry and entry.kind == EntryKind.TABLE])
+    for table in filter(None, map(catalog.by_id.get, read_ids)):
+        planner.add_unscanned(table)
     return planner.plan

@@ -7,6 +7,7 @@ import msgspec
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.locking import TableLockRequest
+from nodes.postgres.routines.lookups import ExpectedLookup
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.nested import Lookup, is_read_whole
@@ -17,8 +18,8 @@ from nodes.sql.schema import SequenceState
 
 
 class ExecutionProfile(msgspec.Struct, array_like=True, frozen=True):
-    """Names the tables that a statement has written, and the sequences from which it has drawn. The first run of its
-    next execution expects these, instead of only finding them. A wrong guess only costs time."""
+    """Names the tables that a statement has written, the sequences from which it has drawn, and its lookups. The first
+    run of its next execution expects these, instead of only finding them. A wrong guess only costs time."""
 
     written: list[str]
     sequences: list[str]
@@ -26,6 +27,7 @@ class ExecutionProfile(msgspec.Struct, array_like=True, frozen=True):
     draws: dict[int, int] = {}  # by sequence id, the values drawn per row of the statement; empty if code reads rows
     is_steady: bool = False  # the execution before had the same `draws`
     late_finds: int = 0  # how many executions in a row have found rows after their first run
+    lookups: list[ExpectedLookup] = []
 
 
 class Discovery(msgspec.Struct, array_like=True):
@@ -60,6 +62,8 @@ class Discovery(msgspec.Struct, array_like=True):
     stops: int = 0  # the number of runs that have met a closed table or a sentinel
     first_bytes: int | None = None  # of the packed rows that the first run has had
     late_finds: int = 0  # of the profile with which the statement has begun
+    earlier_lookups: list[ExpectedLookup] = []  # likewise
+    seen_lookups: list[Scan] = []  # of all runs; see lookups.py
 
     def open_tables(self, plan: GatherPlan) -> set[str]:
         """Returns the names of the tables that are read whole, so that a guarded run may scan them."""

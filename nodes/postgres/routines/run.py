@@ -8,6 +8,7 @@ import time
 from functools import cached_property
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.postgres import loader
 from nodes.postgres.catalog.oids import id_array
@@ -21,6 +22,7 @@ from nodes.postgres.planning.permission_checks import acting_roles
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
+from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.reach import load_reach
 from nodes.postgres.routines.recorder import EventRecorder, PlanCacheWatcher, Recorder
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder
@@ -75,15 +77,29 @@ class CodeRun(Evaluation):
         if self._locked_ids is not None and database.connection.is_open:
             dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
             dependencies.add(self._locked_ids, self._before, whole)
-            if not self._reach.may_use_any_entry and not (plan := outcome.plan).sets_sequences:
-                written = [plan.tables[at].table.name for at in plan.written]
-                drawn = [sequence.name for sequence, count in plan.sequences if count]
-                outcome.profile = ExecutionProfile(written, drawn, discovery.exact_keys)
+            outcome.profile = self._profile()
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
                 dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
                 dependencies.add([], self._before, whole)
         return outcome
+
+    def _profile(self) -> ExecutionProfile | None:
+        """Returns what the statement's next execution should expect if this run counts, or None if that is unknown."""
+        plan = self._outcome.plan
+        discovery = self._discovery
+        if self._reach.may_use_any_entry or plan.sets_sequences:
+            return None
+        written = [plan.tables[at].table.name for at in plan.written]
+        drawn = [sequence.name for sequence, count in plan.sequences if count]
+        profile = ExecutionProfile(written, drawn, discovery.exact_keys)
+        discovery.seen_lookups = [*discovery.seen_lookups, *lookups_in(plan)][:MAX_LOOKUPS]
+        if self._guard.has_withheld_rows:  # their keys may be secrets
+            return profile
+        all_rows = self._rows + [[] for _ in plan.tables[len(self._rows) :]]
+        values = self._work.gathered.values
+        lookups = expect_lookups(plan, values, all_rows, discovery.seen_lookups, discovery.earlier_lookups)
+        return replace(profile, lookups=lookups)
 
     # -- before the statement
 
@@ -220,15 +236,15 @@ class CodeRun(Evaluation):
         connection.run(f"SAVEPOINT code; {_unreported(script)}")
         connection.sandbox = self._recorder
         started_at = time.monotonic()
-        ending = "ROLLBACK TO code"  # this undoes the settings after an error
+        has_failed = True
         try:
             result = super()._result(sql)
-            ending = _unreported([f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)])
+            has_failed = False
         finally:
             connection.sandbox = Sandbox()
             self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
             if connection.is_open:
-                self._end_code(ending, free)
+                self._end_code(list(settings), has_failed, free)
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
@@ -291,21 +307,26 @@ class CodeRun(Evaluation):
         self._database.connection.run("SET LOCAL search_path = pg_catalog")
         return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
 
-    def _end_code(self, ending: str, free: list[Result]) -> None:
-        """Runs `ending`, which switches the reports off, and opens the closed tables. Then it notes the sequences
-        that the code has used, and moves the rows that SKIP LOCKED has chosen from `unlocked` to the outcome. `free`
-        has the rows of these tables from before the run.
+    def _end_code(self, settings: list[str], has_failed: bool, free: list[Result]) -> None:
+        """Undoes the `settings` of the run, leaves the client's context, and opens the closed tables. It
+        also notes the sequences that the code has used, and moves the rows that SKIP LOCKED has chosen from `unlocked`
+        to the outcome. `free` has the rows of these tables from before the run.
         """
         connection = self._database.connection
+        script = [] if has_failed else [f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)]
+        script += ["DISCARD PLANS", leave_sql(self._database, self._plan.times)]
+        if self._guard.closed_ids:
+            script.append(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})")
+        script.append("CALL txstore_used_sequences(NULL)")
+        rollback = "ROLLBACK TO code; " if has_failed else ""  # this undoes the settings too
         try:
-            connection.run(f"{ending}; DISCARD PLANS")
+            ((used,),) = connection.rows(rollback + _unreported(script))
         except StoreError:  # a plan that stays cached could later run without being reported
             connection.close()
             raise
         connection.sandbox = PlanCacheWatcher()
-        if self._guard.closed_ids:
-            self._aside(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)}); SELECT")
-        self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
+        self._has_left = True
+        self._locked_ids = used.split()
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
         touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
@@ -369,7 +390,7 @@ class CodeRun(Evaluation):
         recorder = EventRecorder()
         database.connection.sandbox = recorder
         try:
-            self._aside(f"CALL txstore_capture_events({id_array(self._deferred)}); SELECT")
+            database.connection.run(f"CALL txstore_capture_events({id_array(self._deferred)})")
         finally:
             database.connection.sandbox = Sandbox()
         if sum(map(len, recorder.events)) > MAX_EVENT_BYTES:

@@ -118,6 +118,10 @@ class NestedPlanner(GatherPlanner):
         if not self.operations.keys() <= set(self.plan.written):
             self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
 
+    def add_unscanned(self, table: TableDef) -> None:
+        """Adds a table to the plan, so that a run can get rows of it before any scan has asked for them."""
+        self._table_index(table)
+
     def may_mend(self, key: ForeignKeyRef) -> bool:
         """Returns whether one write of the run may have violated the foreign key, and a later one mended that.
 
@@ -189,7 +193,7 @@ class NestedPlanner(GatherPlanner):
         collector.collect()
         scans = collector.scans
         closed = [scan for scan in scans if self.plan.tables[scan.table].table.name in self.closed]
-        if any(scan.wait == WaitPolicy.SKIP_LOCKED or not _key_filters(scan) for scan in closed):
+        if any(scan.wait == WaitPolicy.SKIP_LOCKED or not key_filters(scan) for scan in closed):
             self._add_tables(statement, nodes, execution.clock_readings)
             return
         if is_plain and len(scans) == 1:
@@ -217,7 +221,7 @@ class NestedPlanner(GatherPlanner):
         """Leaves only the keys of the `closed` ones among a statement's scans, and notes these lookups."""
         lookups = []
         for scan in closed:
-            scan.equal = _key_filters(scan)
+            scan.equal = key_filters(scan)
             scan.conjuncts = []
             scan.ranges = []
             scan.patterns = []
@@ -418,7 +422,7 @@ def _is_lookup(scan: Scan) -> bool:
     return bool(scan.equal) and are_constant and scan.first_by is None and scan.wait == WaitPolicy.WAIT
 
 
-def _key_filters(scan: Scan) -> list[EqualityFilter]:
+def key_filters(scan: Scan) -> list[EqualityFilter]:
     """Returns the scan's equalities between a column and constant integers, texts or UUIDs, one for each column."""
     by_column = {
         equal.column: equal

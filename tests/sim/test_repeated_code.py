@@ -1,0 +1,93 @@
+"""Tests what a repeated statement with code saves, and that nobody can notice what it keeps or guesses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.routines.code import EvaluateCode
+from tests.sim.lockstep import USER, Client, lockstep, roles_sql
+from txstore.protocol.messages import TxnOp, TxnRequest
+from txstore.protocol.requests import Isolation, Statement
+
+SCHEMA = (
+    "CREATE TABLE owners (id int PRIMARY KEY, name text)",
+    "CREATE TABLE docs (id int PRIMARY KEY, owner int, edits int DEFAULT 0)",
+    "CREATE TABLE notes (id int PRIMARY KEY, doc int, body text)",
+    "INSERT INTO owners SELECT n + 200, 'owner ' || n FROM generate_series(1, 9) AS n",
+    "INSERT INTO docs SELECT n + 100, n + 200 FROM generate_series(1, 9) AS n",
+    "INSERT INTO notes SELECT n, n + 100 FROM generate_series(1, 9) AS n",
+    """CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+        IF NEW.body = 'invalid' THEN PERFORM FROM docs WHERE id = 0 FOR UPDATE; RAISE EXCEPTION 'invalid'; END IF;
+        IF NEW.body <> 'quiet' THEN UPDATE docs SET edits = edits + 1 WHERE id = NEW.doc; END IF;
+        RETURN NULL; END $$""",
+    "CREATE TRIGGER touch AFTER UPDATE ON notes FOR EACH ROW EXECUTE FUNCTION touch()",
+    """CREATE FUNCTION owner_of(doc int) RETURNS text LANGUAGE plpgsql AS $$
+        DECLARE key int := (SELECT owner FROM docs WHERE id = doc);
+        BEGIN RETURN (SELECT name FROM owners WHERE id = key); END $$""",
+    "GRANT ALL ON owners, docs, notes TO app",
+)
+EDIT = "UPDATE notes SET body = $2 WHERE id = $1"
+OWNER_OF = "SELECT owner_of($1)"
+
+
+@pytest.fixture(scope="module")
+def app() -> Iterator[Client]:
+    with lockstep(roles_sql(), *SCHEMA) as cluster:
+        client = Client(cluster, 1, USER)
+        client.isolation = Isolation.READ_COMMITTED
+        yield client
+
+
+def runs_of(client: Client, sql: str, *params: Any) -> int:
+    with patch.object(EvaluateCode, "run", autospec=True, side_effect=EvaluateCode.run) as run:
+        client.rounds(sql, *params)
+    return run.call_count
+
+
+def learn_edit(client: Client) -> None:
+    for id in 1, 2, 3:
+        client.rounds(EDIT, id, "edited")
+
+
+def test_a_repeated_write_takes_one_run_which_alters_no_table(app: Client) -> None:
+    learn_edit(app)
+    with patch.object(PostgresConnection, "run", autospec=True, side_effect=PostgresConnection.run) as run:
+        assert runs_of(app, EDIT, 4, "edited") == 1
+    scripts = " ".join([call.args[1] for call in run.call_args_list])
+    assert ("ALTER TABLE" in scripts, scripts.count("DISCARD PLANS")) == (False, 1)
+    assert app.rows("SELECT id, edits FROM docs WHERE id IN (104, 109) ORDER BY id") == [[104, 1], [109, 0]]
+
+
+def test_a_repeated_call_follows_its_chain_of_lookups_in_one_run(app: Client) -> None:
+    assert [runs_of(app, OWNER_OF, id) for id in (101, 102, 103)] == [3, 3, 1]
+    assert app.response.results[0].rows == [["owner 3"]]
+    assert app.rows(OWNER_OF, 99) == [[None]]
+
+
+@pytest.mark.parametrize(("body", "is_locked"), [("quiet", False), ("invalid", False), ("edited", True)])
+def test_a_wrong_guess_waits_for_no_lock(app: Client, body: str, is_locked: bool) -> None:
+    learn_edit(app)
+    holder = Client(app.cluster, 1)
+    interactive = holder.driver.gateway.interactive
+    holder.rounds_of(partial(interactive.begin, 0, b""))
+    id = holder.response.id
+    lock = Statement("SELECT FROM docs WHERE id = 105 FOR UPDATE")
+    holder.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.RUN, 0, [lock])))
+    answer = app.rows(EDIT, 5, body)
+    holder.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.COMMIT, 0, [])))
+    assert (answer not in ([], "bad_request")) == is_locked, app.response
+
+
+def test_a_revoked_privilege_ends_what_was_kept_for_the_role(app: Client) -> None:
+    assert [runs_of(app, OWNER_OF, id) for id in (101, 102, 103)][-1] == 1
+    admin = Client(app.cluster, 1)
+    admin.rounds("REVOKE ALL ON owners FROM app")
+    app.rows(OWNER_OF, 104)
+    admin.rounds("GRANT ALL ON owners TO app")
+    assert app.response.info.message == "permission denied for table owners"
