@@ -11,6 +11,7 @@ import pytest
 
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.postgres.routines.code import EvaluateCode
+from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, Statement
@@ -91,3 +92,26 @@ def test_a_revoked_privilege_ends_what_was_kept_for_the_role(app: Client) -> Non
     app.rows(OWNER_OF, 104)
     admin.rounds("GRANT ALL ON owners TO app")
     assert app.response.info.message == "permission denied for table owners"
+
+
+def test_a_refresh_by_a_trigger_needs_the_owner_and_holds_off_other_refreshes(app: Client) -> None:
+    admin = Client(app.cluster, 1)
+    for sql in (
+        "CREATE TABLE votes (id int PRIMARY KEY)",
+        "GRANT INSERT ON votes TO app",
+        "CREATE MATERIALIZED VIEW ballots AS TABLE votes",
+        """CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            REFRESH MATERIALIZED VIEW ballots; RETURN NULL; END $$""",
+        "CREATE TRIGGER tally AFTER INSERT ON votes EXECUTE FUNCTION tally()",
+    ):
+        admin.rounds(sql)
+    app.rows("INSERT INTO votes VALUES (1)")
+    assert app.response.info.message == "permission denied for materialized view ballots"
+    admin.rounds("ALTER FUNCTION tally SECURITY DEFINER")
+    replies = list[Any]()
+    for id in 1, 2, 3:
+        app.request("INSERT INTO votes VALUES ($1)", id, timeout_ms=5_000)(replies.append)
+    app.rounds("INSERT INTO votes VALUES (4)")
+    while len(replies) < 3:
+        app.cluster.run(10 * MS)
+    assert admin.rows("SELECT id FROM ballots ORDER BY id") == [[1], [2], [3], [4]]

@@ -342,8 +342,9 @@ class CodeRunner:
         self._marks.note(self._plan)
         self._may_catch_lock_errors = run.may_catch_lock_errors
         # A snapshot will not do if the statements will be replayed (replay.py), because they must find the same rows
-        # again. Nor will it if rows that need locks are in temporary files.
-        if self._discovery.is_replayed or any(table in self._rows.whole for table in self._marks.by_table):
+        # again. Nor will it for the refresh of a view, or if rows that need locks are in temporary files.
+        has_marks_in_files = any(table in self._rows.whole for table in self._marks.by_table)
+        if self._discovery.is_replayed or run.refreshes or has_marks_in_files:
             self._marks.require_range_locks()
         return any(
             self._rows.in_memory[table]

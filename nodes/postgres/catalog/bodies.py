@@ -1,7 +1,7 @@
 """Adapts the bodies of functions and DO blocks to the embedded PostgreSQL, as rewriting.py does with statements.
 
 - Keywords and literals for the time and the session get our clock and the client's session.
-- NOTIFY and LOCK TABLE become function calls, which report to the worker.
+- NOTIFY, LOCK TABLE and the REFRESH of a trigger become function calls, which report to the worker.
 - An exception handler passes on the error with which a run stops at a closed table (routines/withholding.py).
 - In a body that may change the schema, the statements with effects are *recorded*: added calls report them, so that
   the gateway can replay them (routines/replay.py, setup/41-replay.sql).
@@ -159,6 +159,8 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
         elif first == "lock":
             edits.append((whole, f"{_EDGE}EXECUTE {_WITHOUT_LOCK}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
+        elif first == "refresh" and not records and (call := _refresh_call(body, tokens)):
+            edits.append((whole, f"{_EDGE}IF {call} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))
         # The dynamic SQL may be a LOCK TABLE.
         elif not records and _only_executes(tokens) and "lock" in body.lower():
             rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
@@ -180,6 +182,17 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
             edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
+
+
+def _refresh_call(body: str, tokens: list[Token]) -> str:
+    """Returns the call that runs in place of a REFRESH MATERIALIZED VIEW, or "" for one WITH NO DATA."""
+    is_concurrent = [token.text for token in tokens[3:4]] == ["concurrently"]
+    rest = tokens[4 if is_concurrent else 3 :]
+    parts = list(takewhile(lambda token: token.text != "with", rest))
+    if not parts or [token.text for token in rest[len(parts) :]] not in ([], ["with", "data"]):
+        return ""
+    view = quote_literal("".join([body[part.start : part.end] for part in parts]))
+    return f"pg_catalog.txstore_refresh({view}::pg_catalog.text::pg_catalog.regclass, {is_concurrent})"
 
 
 def _passing_on_stops(body: str) -> str:

@@ -34,7 +34,7 @@ from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.plan import ForeignKeyRef, GatherPlan
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import EntryKind, TableDef
+from nodes.sql.schema import EntryKind, MaterializedViewDef, TableDef
 from nodes.sql.tree import CmdType, Node
 from txstore.errors import BadRequest, NotSupported, StoreError
 
@@ -99,7 +99,9 @@ class Dependencies:
             planner.versions = None
         else:
             planner.versions = {at: [version.row for version in of_table] for at, of_table in versions.items()}
-        planner.add_writes([statement for statement, _ in statements])
+        refreshed = self._refreshed_views()
+        outcome.refreshes = bool(refreshed)
+        planner.add_writes([statement for statement, _ in statements], refreshed)
         readings_before = list(self._recorder.readings_before.values())
         for (statement, executions), readings in zip(statements, readings_before, strict=False):
             planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
@@ -126,9 +128,11 @@ class Dependencies:
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
         outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
         outcome.has_met_closed_table = bool(stops) or has_stopped_at_write
+        outcome.has_met_closed_table |= not self._recorder.refreshed.keys().isdisjoint(self._guard.closed_ids)
         outcome.may_have_secret_keys = self._guard.has_withheld_rows and not discovery.is_guarded
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
+        outcome.writes |= outcome.refreshes
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
         # Without the details, these scans would read too much. The next run will have them.
         if needs_details and discovery.omits_details and not discovery.has_overflowed:
@@ -164,6 +168,14 @@ class Dependencies:
         for table in tables:
             if table.name.startswith(RESERVED_PREFIX):
                 raise BadRequest(f"permission denied for table {table.name}", sqlstate="42501")
+
+    def _refreshed_views(self) -> list[TableDef]:
+        """Returns the materialized views that triggers have refreshed. Filling one would be a schema change."""
+        views = list(filter(None, map(self._database.entry_of, self._recorder.refreshed)))
+        filled = [view for view in views if view.detail == MaterializedViewDef(True)]
+        if len(filled) < len(views):
+            self._refusal = self._refusal or NotSupported("a trigger that refreshes an unfilled view: fill it first")
+        return filled
 
     def _add_table_lock(self) -> None:
         """Passes on the LOCK TABLE at which the run has stopped, if any (locking.py)."""
@@ -285,6 +297,8 @@ class Dependencies:
         reported = None if self._discovery.omits_details else self._recorder.versions
         by_table = {}
         if reported is None or self._discovery.has_run_ddl or self._discovery.reads_whole_tables:
+            return None
+        if self._recorder.refreshed:  # no CHECK sees these rows
             return None
         for at in self._plan.written:
             try:

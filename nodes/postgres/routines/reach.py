@@ -59,7 +59,9 @@ def _load(database: EmbeddedDatabase, sql: str, is_block: bool, names: set[str],
     scripts = [routine.script for routine in code]
     may_run_ddl = is_block or "execute" in words or any(map(is_recorded, scripts))
     computes_names = any(map(_COMPUTES_NAME.search, [sql, *scripts]))
-    may_use_any = may_run_ddl or computes_names or database.reads_catalogs(words, reached)
+    refreshed = [entry for entry in reached if entry.is_materialized_view and "refresh" in words]
+    in_queries = words.union(*[routines.names_in(view.script) for view in refreshed])
+    may_use_any = may_run_ddl or computes_names or database.reads_catalogs(in_queries, reached)
     # For a statement that names pg_catalog, `referenced` returns all entries.
     loaded = [*reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())]
     database.load([*database.referenced(in_text), *loaded])

@@ -38,6 +38,7 @@ _EVENT = "TX004"  # see setup/40-routines.sql
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _STOPPED_WRITE = "TX011"  # see setup/42-probes.sql
+_REFRESH = "TX013"  # see setup/40-routines.sql
 
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -70,6 +71,7 @@ class Recorder(Sandbox):
     - `physical` has the queries with system columns or TABLESAMPLE.
     - `inserts` has the parse trees with an INSERT, if the run `keeps_inserts`.
     - `query` is the parse tree of the client's own statement.
+    - `refreshed` maps the ids of the materialized views that triggers have refreshed to these statements.
     - `notices` has the messages for the client.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
       adds to that list during the run.
@@ -99,6 +101,8 @@ class Recorder(Sandbox):
         self.notices: list[dict[str, str]] = []
         self.refusal = ""  # the first feature that one of our functions has refused
         self.changes_schema = False
+        self.refreshed: dict[str, str] = {}
+        self.may_refresh = True
         self.has_generic_scans = False
         self._plan_count = self._scan_count = 0
         self._is_exact = True  # if this is false, all further plans need whole tables
@@ -162,6 +166,13 @@ class Recorder(Sandbox):
             self._bytes += len(tree)
         return ""
 
+    def _on_utility(self, utility: str, stack: str) -> str:
+        """Allows the statements of `txstore_refresh`. No other statement with the same start of its stack is valid."""
+        starts = [f'SQL statement "{sql}"\nPL/pgSQL function txstore_refresh(' for sql in self.refreshed.values()]
+        if not stack.startswith(tuple(starts)):
+            return super()._on_utility(utility, stack)
+        return "" if self.may_refresh else "a trigger that refreshes a view from so many rows: refresh it afterwards"
+
     def on_refusal(self, feature: str, stack: str) -> str:
         """Only notes the refusal. The run goes on, because it may only have lacked rows."""
         self.refusal = self.refusal or feature
@@ -179,6 +190,8 @@ class Recorder(Sandbox):
             self.stopped_write = self.stopped_write or (fields["message"], fields["more"])
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
+        elif fields["sqlstate"] == _REFRESH and is_raised_by("txstore_refresh", stack):
+            self.refreshed[fields["message"]] = fields["more"]
         elif fields["sqlstate"] == _VERSION:
             self._on_version(fields.get("more", ""), fields.get("message", ""))
         elif not fields["sqlstate"].startswith("TX") and self._notice_bytes < MAX_NOTICE_BYTES:

@@ -25,14 +25,17 @@ from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionPr
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.reach import load_reach
 from nodes.postgres.routines.recorder import EventRecorder, PlanCacheWatcher, Recorder
+from nodes.postgres.routines.refreshing import compare_refreshed, refuse_foreign_view
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder
 from nodes.postgres.routines.versions import install_checks
 from nodes.postgres.session.context import enter_sql, leave_sql
 from nodes.sql import routines, sequences
 from nodes.sql.gather import rows
+from nodes.sql.gather.changes import Deltas
 from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.plan import TriggerEvent
+from nodes.sql.gather.rows import Row
+from nodes.sql.plan import IndexedTable, TriggerEvent
 from nodes.sql.schema import ConstraintTiming, EntryKind, TableDef
 from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import EffectKind
@@ -60,6 +63,7 @@ class CodeRun(Evaluation):
         self._discovery = discovery
         self._expects_more_rows = expects_more_rows
         self._replaces_time_input = True
+        self._is_external = is_external
         self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
@@ -118,6 +122,7 @@ class CodeRun(Evaluation):
         if reach.may_run_ddl and not discovery.events and not self._work.is_dry_run:
             database.is_changing = True
             self._recorder = ReplayRecorder(database, discovery.is_replayed, self._is_large or any(self._rows))
+        self._recorder.may_refresh = not self._is_external  # its cursors keep the view in use
         # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
         # for queries of information_schema, which can then take seconds.
         self._uses_indexes = self._is_large or (reach.may_run_ddl and reach.names_catalogs)
@@ -369,6 +374,14 @@ class CodeRun(Evaluation):
         loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
         super()._add_changes(outcome, before)
 
+    def _compare(
+        self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, key_prefix: bytes
+    ) -> Deltas:
+        if not (self._recorder.refreshed and self._ids[stored.table.name] in self._recorder.refreshed):
+            return super()._compare(stored, gathered, before, after, key_prefix)
+        refuse_foreign_view(self._database, self._acting_roles(), stored.table)
+        return compare_refreshed(self._database, stored, gathered, before, after, key_prefix)
+
     def _acting_roles(self) -> set[int]:
         database = self._database
         ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
@@ -412,7 +425,7 @@ class CodeRun(Evaluation):
             written = self._plan.tables[at].table
             count = [table for table, _ in versions or ()].count(str(written.id))
             filled[written.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
-        self._database.vacuum.count_dead_entries(10 * self._recorder.changes_schema)
+        self._database.vacuum.count_dead_entries(10 * (self._recorder.changes_schema or bool(self._recorder.refreshed)))
         if self._recorder.changes_schema:
             self._database.forget_types()
         super()._roll_back(filled)

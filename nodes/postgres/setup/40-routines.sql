@@ -111,6 +111,25 @@ CREATE PROCEDURE pg_catalog.txstore_drop_version_checks() LANGUAGE plpgsql
     END LOOP;
 END $$;
 
+-- Stands in for a trigger's REFRESH MATERIALIZED VIEW, and returns false (routines/refreshing.py). The sandbox allows
+-- only the statement that it reports. A concurrent refresh would need a temporary table, and gives the same rows.
+CREATE FUNCTION pg_catalog.txstore_refresh(view regclass, is_concurrent bool) RETURNS bool STRICT LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE statement text := format('REFRESH MATERIALIZED VIEW %s WITH DATA', view); relation record; BEGIN
+    SELECT relname, relkind, relowner INTO relation FROM pg_class WHERE oid = view;
+    IF NOT has_table_privilege(view, 'MAINTAIN') THEN
+        RAISE insufficient_privilege USING MESSAGE = format('permission denied for materialized view %s', relation.relname);
+    ELSIF relation.relkind <> 'm' THEN
+        RAISE feature_not_supported USING MESSAGE = format('"%s" is not a materialized view', relation.relname);
+    ELSIF NOT pg_has_role(relation.relowner, 'USAGE') THEN
+        PERFORM txstore_refuse('a trigger that refreshes the view of another role: use a SECURITY DEFINER function of its owner');
+    END IF;
+    RAISE LOG SQLSTATE 'TX013' USING MESSAGE = view::oid, DETAIL = statement;
+    IF is_concurrent THEN PERFORM txstore_check_concurrent_refresh(view, true); END IF;
+    EXECUTE statement;
+    RETURN false;
+END $$;
+
 -- Lets COPY fill these generated columns with their stored values, or ends that. An idle field keeps their kind meanwhile.
 -- A virtual column must stay NULL, because PostgreSQL changes its type without looking at the rows.
 CREATE PROCEDURE pg_catalog.txstore_toggle_generated(target regclass, columns text[]) SECURITY DEFINER LANGUAGE plpgsql

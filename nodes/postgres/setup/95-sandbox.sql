@@ -59,7 +59,9 @@ UPDATE pg_proc SET proconfig = proconfig || '{debug_print_parse=off}' WHERE pron
 -- Tools do not see this trigger.
 CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    IF txstore_real_current_setting('log_parameter_max_length') <> '1B' THEN
+    IF TG_TAG = 'REFRESH MATERIALIZED VIEW' THEN  -- it changes only rows (txstore_refresh)
+        RETURN;
+    ELSIF txstore_real_current_setting('log_parameter_max_length') <> '1B' THEN
         PERFORM txstore_refuse_code(true);
     ELSIF txstore_session() ->> 'temp' IS NOT NULL THEN  -- the same code may call a definer next
         PERFORM txstore_refuse_hiding(to_regnamespace(txstore_session() ->> 'temp'));

@@ -101,8 +101,8 @@ class NestedPlanner(GatherPlanner):
         # By kind, the lookups that wait for `finish`, each with its `Execution.clock_readings`.
         self._lookups: dict[tuple[object, ...], list[tuple[Scan, int]]] = {}
 
-    def add_writes(self, statements: list[Node]) -> None:
-        """Records which tables the plans in `statements` write, and how.
+    def add_writes(self, statements: list[Node], refreshed: list[TableDef]) -> None:
+        """Records which tables the plans in `statements` write, and how. It adds whole scans of the `refreshed` views.
 
         Call it before `add_scans`. Raises BadRequest.
         """
@@ -115,6 +115,9 @@ class NestedPlanner(GatherPlanner):
                     operations.add(CmdType.CMD_UPDATE)
                 self.has_upserts |= node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE
                 self._assigned |= {(self._table_index(table), column) for column in assigned_columns(table, node)}
+        for position in map(self._table_index, refreshed):
+            self.operations[position] = {CmdType.CMD_DELETE, CmdType.CMD_INSERT}
+            self.add_table(position, 0)
         if not self.operations.keys() <= set(self.plan.written):
             self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
 

@@ -1,0 +1,55 @@
+"""Lets a trigger refresh a materialized view.
+
+Elsewhere a refresh is a schema change, which the transaction replays (replay.py). But a trigger's statement cannot be
+replayed in parts. So PostgreSQL refreshes the view within the run (`txstore_refresh` in setup/40-routines.sql), and the
+difference is written like that of any table. The statement locks the whole view and all that its query reads, so that
+two refreshes cannot mix their rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from nodes.postgres import loader
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.client.connection import Result, cells
+from nodes.postgres.execution.evaluation import as_changes
+from nodes.sql.gather.changes import Deltas
+from nodes.sql.gather.rows import Row
+from nodes.sql.plan import IndexedTable
+from nodes.sql.schema import TableDef
+from txstore.errors import BadRequest
+
+
+def refuse_foreign_view(database: EmbeddedDatabase, roles: Iterable[int], view: TableDef) -> None:
+    """Raises BadRequest unless one of the roles owns the view. It does not rely on the embedded PostgreSQL."""
+    owner = database.roles.effective(database.entries.by_name[view.name].privileges).owner
+    if not any(database.roles.is_member(role, owner) for role in roles):
+        raise BadRequest(f"permission denied for materialized view {view.short_name}", sqlstate="42501")
+
+
+def compare_refreshed(
+    database: EmbeddedDatabase, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, seed: bytes
+) -> Deltas:
+    """Returns the changes of a refreshed view and its indexes. It matches rows by their values, because a refresh gives
+    them new ctids. `seed` begins the hidden keys of new rows.
+    """
+    view = stored.table
+    places: dict[tuple[bytes | None, ...], list[bytes | None]] = {}
+    for ctid, *values in cells(before):
+        places.setdefault(tuple(values), []).append(ctid)
+    kept_before = set[bytes | None]()
+    kept_after = set[bytes | None]()
+    for ctid, *values in cells(after):
+        if equal := places.get(tuple(values)):
+            kept_before.add(equal.pop())
+            kept_after.add(ctid)
+    removed = loader.parse_rows(before, view, stored.indexes, kept_before)
+    added = loader.parse_rows(after, view, stored.indexes, kept_after)
+    entries = database.entries
+    loader.refuse_new_names(entries, view, [new.row for new in added], loader.named_in(entries, view, gathered))
+    loader.refuse_unreadable(database.connection, view)
+    if view.has_hidden_key:
+        loader.restore_hidden_keys(view, removed, gathered)
+        loader.assign_hidden_keys(view, added, seed)
+    return as_changes(stored, removed, added)
