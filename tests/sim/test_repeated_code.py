@@ -65,6 +65,12 @@ def test_a_repeated_write_takes_one_run_which_alters_no_table(app: Client) -> No
     assert app.rows("SELECT id, edits FROM docs WHERE id IN (104, 109) ORDER BY id") == [[104, 1], [109, 0]]
 
 
+def test_a_trigger_that_fires_for_several_rows_takes_one_run(app: Client) -> None:
+    sql = "UPDATE notes SET body = 'edited' WHERE id IN ($1, $2, $3)"
+    assert [runs_of(app, sql, *ids) for ids in ((1, 2, 3), (5, 2, 1), (6, 7, 8))] == [3, 2, 1]
+    assert app.rows("SELECT edits FROM docs WHERE id IN (106, 107, 108)") == [[1], [1], [1]]
+
+
 def test_a_repeated_call_follows_its_chain_of_lookups_in_one_run(app: Client) -> None:
     assert [runs_of(app, OWNER_OF, id) for id in (101, 102, 103)] == [3, 3, 1]
     assert app.response.results[0].rows == [["owner 3"]]

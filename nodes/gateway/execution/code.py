@@ -125,7 +125,7 @@ class CodeRunner:
         self._preview: _Preview | None = None  # if some of the rows are only previewed
         self._unlocked_reads: ShardReads | None = None  # serves the reads while they are previewed
         self._has_guessed = False  # it has taken values of sequences before its first run
-        # By the id of their table, the rows that the first run gets by a guess, until its scans have found them.
+        # By the id of their table, the rows that the first run gets by a guess.
         self._expected: dict[int, list[bytes]] = {}
 
     @property
@@ -304,8 +304,7 @@ class CodeRunner:
         self._limit_lock_waits(run.lock_timeout_ms)
         has_new_marks = self._follow_search(run)
         has_missed_rows = await self._read_more(run)
-        has_guessed_wrong = any(self._expected.values())
-        self._expected = {}
+        has_guessed_wrong = await self._drop_expected()
         if has_missed_rows or has_guessed_wrong or not run.is_complete or has_new_marks:
             return True
         if run.table_lock is not None:
@@ -721,19 +720,35 @@ class CodeRunner:
         Moves the table to files if memory would overflow.
         """
         rows = self._rows.in_memory[table]
-        # The last run has had the expected rows, so they are not new. A preview confirms none.
-        table_id = self._plan.tables[table].table.id
-        if table_id in self._expected and self._unlocked_reads is None:
-            self._rows.add(table, [piece for piece in self._expected[table_id] if piece in packed])
-            self._expected[table_id] = [piece for piece in self._expected[table_id] if piece not in packed]
         packed = [piece for piece in dict.fromkeys(packed) if piece not in rows]
         if sum(map(len, packed)) + self._rows.size > MAX_IN_MEMORY_BYTES:
             await self._write_whole_to_files(table)
-        elif packed and (
-            not rows or await self._reads.compute(NewRows(self._plan.tables[table].table, [*rows], packed))
-        ):
+        elif await self._has_other_rows(table, list(rows), packed):
+            # The last run has had the expected rows too. But a preview must leave no row behind that seems confirmed.
+            is_preview = self._unlocked_reads is not None
+            expected = [] if is_preview else self._expected.get(self._plan.tables[table].table.id, [])
+            if not expected or await self._has_other_rows(table, [*rows, *expected], packed):
+                self._has_new_rows = True
             self._rows.add(table, packed)
-            self._has_new_rows = True
+
+    async def _has_other_rows(self, table: int, known: list[bytes], packed: list[bytes]) -> bool:
+        """Returns whether one of the table's `packed` rows is not among the `known` ones."""
+        if set(known).issuperset(packed):
+            return False
+        if not known:
+            return True
+        has_others: bool = await self._reads.compute(NewRows(self._plan.tables[table].table, known, packed))
+        return has_others
+
+    async def _drop_expected(self) -> bool:
+        """Forgets the expected rows. Returns whether the run has had one that its own reads have not found."""
+        expected = self._expected
+        self._expected = {}
+        for id, packed in expected.items():
+            table = self._rows.position_of(id)
+            if await self._has_other_rows(table, list(self._rows.in_memory[table]), packed):
+                return True
+        return False
 
     async def _write_whole_to_files(self, table: int) -> None:
         """Replaces the table's rows in memory with temporary files that have all its rows."""
