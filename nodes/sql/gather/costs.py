@@ -79,7 +79,7 @@ class Choice:
 
     Unless `limit` is 0, the search stops after that many rows or entries, of which it may skip `offset`. About
     `returned` of them come back, and `matches` rows satisfy the whole filter. In its order, `tie_rows` have the
-    same values. `cluster_rows` neighbours are on the same shard.
+    same values. `cluster_rows` neighbours are on the same shard, and so are the `null_rows` with which it begins.
     """
 
     path: AccessPath
@@ -91,6 +91,7 @@ class Choice:
     offset: int = 0
     tie_rows: float = 0.0
     cluster_rows: float = 1.0
+    null_rows: float = 0.0
 
 
 def is_known(statistics: TableStatistics) -> bool:
@@ -195,6 +196,10 @@ class _Estimate:
         choice.limit = ceil(wanted)
         choice.offset = offset
         choice.cluster_rows = self._cluster_rows(path)
+        # A descending order begins with the NULLs, which may be far more than the rows of any value.
+        if path.index is not None and path.order and path.order[0].is_descending and not path.is_bounded:
+            statistics = self._statistics
+            choice.null_rows = statistics.rows * statistics.null_selectivity(path.keys[0]) if self._is_known else 0.0
         walked = min(choice.returned, max(wanted, row_filter.limit / passing))
         choice.cost = walked if path.is_ordered else choice.returned
         choice.returned = max(0.0, walked - offset)
@@ -266,10 +271,7 @@ class _Estimate:
         """Returns how many rows or entries have the same shard key, on average."""
         table = self._table
         if path.index is not None:
-            # A descending order begins with the NULLs, which may be far more than the rows of any value.
-            has_nulls = bool(path.order) and path.order[0].is_descending and not path.is_bounded and self._is_known
-            nulls = self._statistics.rows * self._statistics.null_selectivity(path.keys[0]) if has_nulls else 0.0
-            return max(1.0, nulls, self._statistics.rows_per_prefix(table, path.index, 1))
+            return max(1.0, self._statistics.rows_per_prefix(table, path.index, 1))
         if len(table.shard_by) == len(table.primary_key):
             return 1.0
         shard_key = tuple([table.columns[position].sql for position in table.shard_by])

@@ -15,11 +15,13 @@ If that part lacks rows of the result, or if joins and filters leave too few, th
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from math import ceil, sqrt
 from typing import Any, NamedTuple
 
 import msgspec
 
+from nodes.sql.binding import KeyLocator
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.costs import Choice
 from nodes.sql.gather.rows import Row
@@ -74,9 +76,17 @@ def window_of(choice: Choice, table: TableDef, shards: ShardMap, tries: int, has
         stored = path.index or table
         is_routed = set(stored.shard_by) <= set(stored.primary_key[: path.depth])
         widening = WIDENING ** min(tries - 1, 20) if choice.offset else 1  # without skipping, the limit grows enough
+        # The NULLs are all on one shard. But with an OFFSET, their number also shifts the windows of the others.
+        null_shard = -1
+        if choice.null_rows and choice.offset:
+            choice = replace(choice, cluster_rows=max(choice.cluster_rows, choice.null_rows))
+        elif choice.null_rows and not is_routed:
+            null_shard = KeyLocator(stored, stored.shard_by, 0).locate([indexes.NULL], shards)[1]
         for shard in shards.live:
             fraction = 1.0 if is_routed else len(shards.slots_of(shard)) / SHARD_SLOTS
-            shares[f"s{shard}"] = _share(choice, fraction, widening)
+            skipped, count = _share(choice, fraction, widening)
+            null_rows = ceil(choice.null_rows) if shard == null_shard else 0
+            shares[f"s{shard}"] = skipped, min(choice.limit - skipped, count + null_rows)
     return Window(path.order, path.is_full_order, choice.limit, choice.offset, shares)
 
 

@@ -63,6 +63,7 @@ STATEMENTS = [
     ("SELECT * FROM orders ORDER BY due DESC NULLS LAST, id LIMIT 5", [], 50),
     ("SELECT * FROM orders ORDER BY due NULLS FIRST, id LIMIT 25", [], 200),
     ("SELECT * FROM orders ORDER BY due DESC, id LIMIT 25", [], 200),
+    ("SELECT * FROM orders ORDER BY due DESC, id LIMIT 100", [], 400),
     ("SELECT o.id, s.name FROM orders AS o JOIN shows AS s ON s.id = o.show ORDER BY day, o.id LIMIT 9", [], 80),
     ("SELECT min(due), max(due), max(code), min(total) FROM orders", [], 30),
     ("SELECT max(code) FROM orders WHERE tenant = 1", [], 4),
