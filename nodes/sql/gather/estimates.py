@@ -120,6 +120,8 @@ class TableStatistics(msgspec.Struct, array_like=True, frozen=True):
 
     def _key_selectivity(self, expressions: tuple[str, ...], key: Key) -> float:
         known = self.frequencies.get(expressions)
+        if known is not None and None in key:  # a placeholder for the values of a join, which may be common ones
+            return known.average
         if known is not None and key in known.common:
             return known.common[key]
         if len(expressions) == 1:

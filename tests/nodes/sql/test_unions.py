@@ -29,6 +29,8 @@ NARROW = [
     f"SELECT t.id, w.id FROM {WATCHED} WHERE t.owner = 5 OR w.person = 5",
     f"SELECT DISTINCT t.* FROM {WATCHED} LEFT JOIN notes AS n ON n.id = w.id WHERE t.owner = 5 OR n.author = 5",
     "SELECT t.id, n.id FROM notes AS n JOIN tickets AS t ON t.owner = n.id OR t.due = n.id WHERE n.id = 5",
+    # A team has a third of the tickets, so following the order is better than a union.
+    "SELECT id FROM tickets WHERE team IN (SELECT id FROM teams WHERE id = 2) OR owner = 5 ORDER BY due LIMIT 3",
 ]
 # A search for the branches of these would lose rows, or fail.
 WHOLE = [
