@@ -136,7 +136,7 @@ class GatherPlanner:
             collector.locate_key(top_n)
         # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
         elif self._only_reads() and not top_n.is_counted:
-            collector.locate_offset(top_n, plan.sql)
+            collector.locate_offset(top_n, plan.sql, [unique_keys(plan.tables[scan.table]) for scan in plan.scans])
 
     def _only_reads(self) -> bool:
         """Returns whether a SELECT has no effects, uses no sequence, and locks no rows."""

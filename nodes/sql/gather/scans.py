@@ -54,7 +54,7 @@ from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Sca
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
 from nodes.sql.schema import NUMERIC, TEXT, TableDef
-from nodes.sql.tree import CmdType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
+from nodes.sql.tree import CmdType, JoinType, LimitOption, LockClauseStrength, Node, ParamKind, RTEKind, SubLinkType
 from nodes.sql.values import collations, key_casts, types
 from txstore.errors import NotSupported
 
@@ -472,13 +472,13 @@ class ScanCollector:
             return None
         return expressions.shard_sql(", ".join(limits))
 
-    def locate_offset(self, top_n: TopN, sql: str) -> None:
-        """Notes where the OFFSET of the statement `sql` can be lowered, if it only counts the sorted rows of a scan."""
+    def locate_offset(self, top_n: TopN, sql: str, unique_keys: list[list[set[int]]]) -> None:
+        """Notes where the OFFSET of the statement `sql` can be lowered, if it only counts the sorted rows of a scan.
+
+        `unique_keys` has the sets of columns that identify a row, for each scan.
+        """
         top = self.statement["planTree"]
-        sort = top["lefttree"]
-        while sort[""] == "RESULT" and sort["lefttree"] and not (sort["qual"] or sort["resconstantqual"]):
-            sort = sort["lefttree"]
-        if not top["limitOffset"] or sort[""] != "SORT" or sort["lefttree"][""] != "SEQSCAN":
+        if not (top["limitOffset"] and top_n.order) or self._shown_once(top["lefttree"], unique_keys) != top_n.scan:
             return
         offset = expressions.Scope(self.names, None, self.parameters).translate(top["limitOffset"])
         uses = [
@@ -492,6 +492,31 @@ class ScanCollector:
         written = None if "--" in sql else _LAST_OFFSET.search(sql, max(0, len(sql) - 100))
         if written is not None and int(written[1]) == offset.constant != 0:
             top_n.offset_start = written.start(1)
+
+    def _shown_once(self, node: Node, unique_keys: list[list[set[int]]]) -> int:
+        """Returns the scan of which `node` shows each row exactly once, or else -1. An outer join does that if it
+        compares a whole unique key of its other side.
+        """
+        if node[""] == "SEQSCAN":
+            return self.lineage.positions.get(id(node), -1)
+        if node["qual"] or node.get("resconstantqual") or not node["lefttree"]:
+            return -1
+        if node[""] in ("RESULT", "SORT", "HASH", "MATERIAL"):
+            return self._shown_once(node["lefttree"], unique_keys)
+        if node[""] not in JOINS or node["jointype"] not in (JoinType.JOIN_LEFT, JoinType.JOIN_RIGHT):
+            return -1
+        (kept,) = DRIVING[node["jointype"]]
+        (filled,) = DISCARDED[node["jointype"]]
+        partner = self._shown_once(node[SIDES[filled]], unique_keys)
+        columns = set()
+        for part in [clause for clause in join_conditions(node) if clause[""] == "OPEXPR"]:
+            for operand, value in (part["args"], part["args"][::-1]) if self.lineage.is_equality(part) else ():
+                origin = self.lineage.origin(node, operand)
+                is_column = side_of(value) == kept and self.lineage.origin(node, value, may_cast=True) is not None
+                if origin is not None and origin.scan == partner and is_column:
+                    columns.add(origin.column)
+        is_unique = partner >= 0 and any(key <= columns for key in unique_keys[partner])
+        return self._shown_once(node[SIDES[kept]], unique_keys) if is_unique else -1
 
     def locate_key(self, top_n: TopN) -> None:
         """Notes which columns of the result show the primary key of a scan's rows (see `TopN.shown_key`)."""

@@ -37,6 +37,7 @@ CREATE UNIQUE INDEX ON lines (tenant, secret);
 CREATE INDEX ON lines ("order")"""
 
 JOINED = 'lines AS l JOIN orders AS o ON o.id = l."order" JOIN shows AS s ON s.id = o.show'
+LEFT = "LEFT JOIN shows AS s ON {} = o.show"
 # Each statement has its parameters, and the most rows and entries that the six shards may send for it.
 STATEMENTS = [
     ('SELECT * FROM lines WHERE tenant = 1 AND "order" = $1 ORDER BY id', [7], 4),
@@ -65,6 +66,8 @@ STATEMENTS = [
     ("SELECT * FROM orders ORDER BY due DESC, id LIMIT 25", [], 200),
     ("SELECT * FROM orders ORDER BY due DESC, id LIMIT 100", [], 400),
     ("SELECT o.id, s.name FROM orders AS o JOIN shows AS s ON s.id = o.show ORDER BY day, o.id LIMIT 9", [], 80),
+    (f"SELECT o.id, s.name FROM orders AS o {LEFT.format('s.id')} ORDER BY day, o.id LIMIT 9 OFFSET $1", [400], 500),
+    (f"SELECT o.id FROM orders AS o {LEFT.format('s.tenant')} ORDER BY day, o.id LIMIT 9 OFFSET $1", [40], 300),
     ("SELECT min(due), max(due), max(code), min(total) FROM orders", [], 30),
     ("SELECT max(code) FROM orders WHERE tenant = 1", [], 4),
     ("SELECT min(day), max(day) FROM orders WHERE day > $1", [500], 14),
