@@ -102,6 +102,14 @@ def test_rows_that_are_left_out_cause_no_division_by_zero(databases, sql):
     tracker.compare(databases, sql)
 
 
+@pytest.mark.parametrize("condition", ["10 / (team - 1) > 0", "nullif(title, 't7')::int IS NULL"])
+def test_a_row_that_only_another_scan_needs_causes_no_error(databases, condition):
+    found = f"SELECT id FROM tickets WHERE due IN (49, {', '.join(map(str, range(-12, 0)))}) AND {condition}"
+    databases.theirs.query("ANALYZE tickets")
+    for _ in range(3):  # a repeated statement runs in another way
+        tracker.compare(databases, f"SELECT (SELECT max(title) FROM tickets WHERE owner = 6), ({found})")
+
+
 def test_a_write_that_joins_a_list_reads_and_locks_only_its_rows(databases):
     update = "UPDATE tickets AS t SET title = v.title FROM {} AS v (id, title) WHERE t.id = v.id RETURNING t.*"
     unnested = update.format("unnest($1::int[], $2::text[])")
