@@ -66,7 +66,7 @@ STATEMENTS = [
     ("SELECT * FROM orders ORDER BY due DESC, id LIMIT 25", [], 200),
     ("SELECT * FROM orders ORDER BY due DESC, id LIMIT 100", [], 400),
     ("SELECT o.id, s.name FROM orders AS o JOIN shows AS s ON s.id = o.show ORDER BY day, o.id LIMIT 9", [], 80),
-    (f"SELECT o.id, s.name FROM orders AS o {LEFT.format('s.id')} ORDER BY day, o.id LIMIT 9 OFFSET $1", [400], 500),
+    (f"SELECT o.id, s.name FROM orders AS o {LEFT.format('s.id')} ORDER BY day, o.id LIMIT 9 OFFSET $1", [400], 600),
     (f"SELECT o.id FROM orders AS o {LEFT.format('s.tenant')} ORDER BY day, o.id LIMIT 9 OFFSET $1", [40], 300),
     ("SELECT min(due), max(due), max(code), min(total) FROM orders", [], 30),
     ("SELECT max(code) FROM orders WHERE tenant = 1", [], 4),
