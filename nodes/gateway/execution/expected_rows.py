@@ -35,40 +35,40 @@ async def read_expected(
     reads = execution.reads
     if reads.access.takes_locks and reads.searches is None:
         return []
-    found: dict[int, tuple[TableDef, PackedRows]] = {}  # by the numbers of `KeySource.column`
+    by_number: dict[int, tuple[TableDef, PackedRows]] = {}  # by the numbers of `KeySource.column`
     if execution.plan.own_scan is not None and own_rows is not None:
-        found[0] = execution.plan.tables[execution.plan.own_scan.table].table, own_rows.packed
+        by_number[0] = execution.plan.tables[execution.plan.own_scan.table].table, own_rows.packed
     waiting = {number: lookup for number, lookup in enumerate(lookups, 1) if lookup.is_confirmed}
     size = 0
-    while ready := [number for number, lookup in waiting.items() if _has_sources(lookup, found)]:
+    while ready := [number for number, lookup in waiting.items() if _has_sources(lookup, by_number)]:
         plans: dict[int, ReadPlan] = {}
         for number in ready:
             lookup = waiting.pop(number)
             if (entry := execution.gateway.catalog.table_of(lookup.table_id)) is not None:
-                plans[number] = await reads.compute(_locate(execution, without_ddl(entry), lookup, found))
+                plans[number] = await reads.compute(_locate(execution, without_ddl(entry), lookup, by_number))
         try:
             all_fetched = await reads.fetch(list(plans.values()))
         except SnapshotTooOld, TooLarge:  # the code may never look at these rows
             return []
         for number, fetched in zip(plans, all_fetched, strict=True):
-            found[number] = plans[number].table, fetched.packed
+            by_number[number] = plans[number].table, fetched.packed
             size += fetched.size
         if size > MAX_BYTES:
             return []
-    return [(table, packed) for number, (table, packed) in found.items() if number and packed]
+    return [(table, packed) for number, (table, packed) in by_number.items() if number and packed]
 
 
-def _has_sources(lookup: ExpectedLookup, found: dict[int, tuple[TableDef, PackedRows]]) -> bool:
-    return all(source.column is None or source.column[0] in found for source in lookup.sources)
+def _has_sources(lookup: ExpectedLookup, by_number: dict[int, tuple[TableDef, PackedRows]]) -> bool:
+    return all(source.column is None or source.column[0] in by_number for source in lookup.sources)
 
 
 def _locate(
-    execution: Execution, table: TableDef, lookup: ExpectedLookup, found: dict[int, tuple[TableDef, PackedRows]]
+    execution: Execution, table: TableDef, lookup: ExpectedLookup, by_number: dict[int, tuple[TableDef, PackedRows]]
 ) -> PlanRead:
     values = execution.gathered.values
     equal = [_with_value(equal, source, values) for equal, source in zip(lookup.equal, lookup.sources, strict=True)]
     scan = Scan(0, equal=equal)
-    sources = {source.column[0]: found[source.column[0]] for source in lookup.sources if source.column is not None}
+    sources = {source.column[0]: by_number[source.column[0]] for source in lookup.sources if source.column is not None}
     context = context_of(execution.context, scan, execution.reads.searches is not None)
     return PlanRead(context, IndexedTable(table), scan, values, execution.plan.parameters, sources)
 

@@ -14,7 +14,7 @@ from typing import Any
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.failures.errors import StalePlan
 from nodes.postgres.execution.evaluation import GatherResult
-from nodes.postgres.routines.code import CodeResult
+from nodes.postgres.routines.discovery import CodeResult
 
 Supply = Callable[[Any], Awaitable[Any]]
 """Gets what the outcome of a run lacks. Returns the task of the next run, or None if this one counts."""

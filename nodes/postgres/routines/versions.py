@@ -20,6 +20,8 @@ _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')  # in the text of a record
 
 
 class _Check(NamedTuple):
+    """Holds the condition of a table's CHECK, and whether that may stay after the run."""
+
     condition: str
     may_stay: bool
 
