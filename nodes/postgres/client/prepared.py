@@ -53,12 +53,11 @@ def _with_literals(command: Command) -> str:
 class PreparedStatements:
     """Names the prepared statements of one session, and drops the least recently used beyond MAX_PREPARED.
 
-    The session must close those in `dropped`. `generation` is a token that is replaced when all are dropped. The names
-    are secret, so that no user's code can execute or explain the text of another role.
+    The session must close those in `dropped`. The names are secret, so that no user's code can execute or explain the
+    text of another role.
     """
 
     def __init__(self) -> None:
-        self.generation = object()
         self.dropped: list[bytes] = []
         self._names: OrderedDict[tuple[str, int | None], bytes] = OrderedDict()  # by text and scope
         self._prefix = secrets.token_hex(12)
@@ -84,6 +83,5 @@ class PreparedStatements:
                 self.dropped.append(name)
 
     def drop_all(self) -> None:
-        self.generation = object()
         self.dropped += self._names.values()
         self._names.clear()

@@ -19,15 +19,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
-from functools import cached_property, lru_cache
+from functools import cached_property, lru_cache, partial
 from itertools import chain
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar
 
 import msgspec
 
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
-from nodes.lru import LruCache
 from nodes.postgres import loader
 from nodes.postgres.catalog import public_schema
 from nodes.postgres.catalog.bodies import written_body
@@ -80,7 +79,6 @@ MAX_CHANGED_BYTES = 5 * MAX_ROW_BYTES // 2
 
 MAX_PIPELINED_BYTES = 1 << 20  # of the packed rows; escaping may multiply them
 MAX_GENERIC_ARRAY_CHARACTERS = 500
-PREPARED_PLANS_BYTES = 1 << 20
 
 # These limit a page of a spooled result.
 SPOOL_ROWS = 20_000
@@ -95,18 +93,15 @@ _BEGIN = "BEGIN; SET CONSTRAINTS ALL DEFERRED"
 _result_parser: Callable[[str], Callable[[str], Value]] = lru_cache(maxsize=256)(types.result_parser)
 
 
-class PreparedPlan(NamedTuple):
-    """Holds what an evaluation has found out about a plan that can run as a pipeline. Its entries are loaded.
+class PreparedPlan:
+    """Holds what follows from a plan and the catalog, once the plan's entries are loaded.
 
-    That is true while the connection's prepared statements have this `generation`. `enter` are the commands that come
-    last before the client's text.
+    `enter` has the commands that come last before the client's text, or is None if the plan cannot run as a pipeline.
     """
 
-    generation: object
-    enter: tuple[Command, ...]
-
-
-_prepared_plans = LruCache[int, PreparedPlan](PREPARED_PLANS_BYTES)  # by `EvaluateGathered.plan_id`
+    def __init__(self, enter: tuple[Command, ...] | None) -> None:
+        self.enter = enter
+        self.runs = 0
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -214,7 +209,7 @@ class Evaluation:
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
         self._may_pipeline = may_pipeline
         self._avoids_full_scans = False
-        self._prepared: PreparedPlan | None = None  # unless the run uses scripts
+        self._enter: tuple[Command, ...] | None = None  # as in `PreparedPlan`; is None if this run uses scripts
         self._is_repeated = False  # this worker has run the plan before
         self._statement: Command | None = None  # the client's, if it was sent with the rows
         self._has_left = False  # the transaction has left the client's context for good
@@ -306,23 +301,22 @@ class Evaluation:
     def _prepare(self, entries: list[TableDef]) -> None:
         """Loads the plan's `entries` and all else that it needs, and decides whether the run is a pipeline."""
         database = self._database
-        plan = self._plan
-        plan_id = self._work.plan_id
-        prepared = _prepared_plans.get(plan_id)
-        self._is_repeated = prepared is not None and prepared.generation is database.connection.prepared.generation
-        if not self._is_repeated:
-            acting = [reference.key.name for reference in plan.references if reference.detail.has_action]
-            needed = [*entries, *[database.entries.by_name[name] for name in acting]]
-            self._load([*needed, *database.referenced(self._identifiers)])
-            database.refuse_broken(needed)
-            database.vacuum.count_dead_entries(sum([loader.changes_catalog(stored.table) for stored in plan.tables]))
-            prepared = None
-            if self._may_pipeline and self._is_plain():
-                script = self._enter_sql()
-                prepared = PreparedPlan(database.connection.prepared.generation, commands_of(script))
-                if plan_id:
-                    _prepared_plans.put(plan_id, prepared, 500 + len(script))
-        self._prepared = prepared if self._may_pipeline and prepared is not None and self._fits_pipeline() else None
+        prepare = partial(self._prepared_plan, entries)
+        plan_id = self._work.plan_id if self._may_pipeline else 0
+        prepared = database.derived((PreparedPlan, plan_id), prepare) if plan_id else prepare()
+        self._is_repeated = prepared.runs > 0
+        prepared.runs += 1
+        self._enter = prepared.enter if prepared.enter is not None and self._fits_pipeline() else None
+        if self._enter is None:
+            database.vacuum.count_dead_entries(sum([loader.changes_catalog(each.table) for each in self._plan.tables]))
+
+    def _prepared_plan(self, entries: list[TableDef]) -> PreparedPlan:
+        database = self._database
+        acting = [reference.key.name for reference in self._plan.references if reference.detail.has_action]
+        needed = [*entries, *[database.entries.by_name[name] for name in acting]]
+        self._load([*needed, *database.referenced(self._identifiers)])
+        database.refuse_broken(needed)
+        return PreparedPlan(commands_of(self._enter_sql()) if self._may_pipeline and self._is_plain() else None)
 
     def _is_plain(self) -> bool:
         """Returns whether the plan runs no code, and needs no change of PostgreSQL's catalogs."""
@@ -372,7 +366,7 @@ class Evaluation:
         """
         connection = self._database.connection
         reads = list[ReadPlan]()
-        self._prepared = None
+        self._enter = None
         try:
             self._fill()
             leave(self._database, self._plan.times)
@@ -432,7 +426,7 @@ class Evaluation:
             outcome.touched = self._touched(self._work.marked_tables, self._marked_rows)
         if self._written:
             self._add_changes(outcome, before)
-        if self._prepared is not None and self._plan.sequences and self._has_left:
+        if self._enter is not None and self._plan.sequences and self._has_left:
             outcome.seq_states = read_sequences(self._database, self._sequences)
         return outcome
 
@@ -468,7 +462,7 @@ class Evaluation:
     def _run_own(self, commands: Sequence[Command]) -> list[Result]:
         """Runs our own commands, or reads their results if they were sent ahead. Returns those that have columns."""
         connection = self._database.connection
-        return connection.run(script_of(commands)) if self._prepared is None else connection.fetch(commands)
+        return connection.run(script_of(commands)) if self._enter is None else connection.fetch(commands)
 
     def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
         """Adds the steps that write the statement's changes, and the reads and checks that these need."""
@@ -543,13 +537,13 @@ class Evaluation:
         entries = self._database.entries
         self._has_left = False
         tables = [stored.table for stored in self._plan.tables]
-        if self._prepared is not None or not any(routines.is_checked_by_routine(entries, table) for table in tables):
+        if self._enter is not None or not any(routines.is_checked_by_routine(entries, table) for table in tables):
             try:
                 return self._try_to_fill(suspends=False)
             except BadRequest, ConstraintViolation, NotSupported, TooLarge:
                 if not self._database.connection.is_open:
                     raise
-        self._prepared = None
+        self._enter = None
         self._database.roll_back()
         for at, stored in enumerate(self._plan.tables):
             for batch in self._batches(at):
@@ -572,17 +566,17 @@ class Evaluation:
         """Makes one attempt of `_fill`, which `suspends` the rules or not."""
         queries = [Command(loader.select_all_sql(stored.table, stored.indexes)) for stored in self._written]
         queries += self._queries_of([*self._skipping_tables, *self._work.marked_tables])
-        if self._prepared is None:
+        if self._enter is None:
             results = self._fill_by_script(queries, suspends)
         else:
-            results = self._fill_by_pipeline(queries, self._prepared)
+            results = self._fill_by_pipeline(queries, self._enter)
         in_order = iter(results)
         before = [next(in_order) for _ in self._written]
         self._free_rows = [next(in_order) for _ in self._skipping_tables]
         self._marked_rows = [next(in_order) for _ in self._work.marked_tables]
         return before
 
-    def _fill_by_pipeline(self, queries: list[Command], prepared: PreparedPlan) -> list[Result]:
+    def _fill_by_pipeline(self, queries: list[Command], enter: Sequence[Command]) -> list[Result]:
         """Fills the tables, and returns the results of the `queries` on them. It also sends the statement, and the
         commands that follow it, so that the later steps only read their results.
         """
@@ -594,7 +588,7 @@ class Evaluation:
             for stored, table_rows in zip(plan.tables, self._rows, strict=True)
             if table_rows
         ]
-        commands += [*queries, *self._session_commands(), *prepared.enter]
+        commands += [*queries, *self._session_commands(), *enter]
         self._statement = Command(self._statement_sql(), tuple(self._params()), self._statement_scope())
         connection.send_ahead([*commands, self._statement, *self._commands_after()])
         return connection.fetch(commands)
@@ -760,7 +754,7 @@ class Evaluation:
         is_spooled = self._work.spool is not None
         page: Cells = []
         total = 0
-        if self._prepared is not None and self._statement is not None:
+        if self._enter is not None and self._statement is not None:
             chunks = connection.receive(self._statement, self.chunk_rows)
         else:
             chunks = connection.stream(sql, self._params(), self.chunk_rows)
@@ -830,7 +824,7 @@ class Evaluation:
         )
         # If the tables are too large, this condition makes PostgreSQL send no rows at all, so that they never reach our
         # memory. A pipeline has the same limit for all runs, so that they share its prepared statements.
-        limit = self._max_compared_rows if self._prepared is None else MAX_CHANGED_ROWS + loader.ANALYSED_ROWS
+        limit = self._max_compared_rows if self._enter is None else MAX_CHANGED_ROWS + loader.ANALYSED_ROWS
         clauses = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES} LIMIT {limit}"
         queries = [loader.select_all_sql(stored.table, stored.indexes, clauses) for stored in self._written]
         has_rows = " OR ".join([f"EXISTS (SELECT FROM {name})" for name in names])

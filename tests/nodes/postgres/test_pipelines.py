@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
@@ -11,6 +12,9 @@ from nodes.postgres.client import prepared
 from nodes.postgres.client.connection import PostgresConnection, cells
 from nodes.postgres.client.prepared import Command
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.postgres.worker import process
+from nodes.sql.gather.reads import ReadContext
 from tests.nodes.sql.differential import difference
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest
@@ -79,6 +83,30 @@ def test_a_join_is_not_quadratic_where_its_filter_keeps_far_more_rows_than_expec
     explained = databases.ours.explain(sql)
     assert "Join" in explained, explained
     assert "Nested Loop" not in explained, explained
+
+
+@pytest.mark.parametrize(
+    "sql", ["SELECT j -> 'a' FROM line WHERE id = $1 LIMIT 5", "UPDATE line SET j = j || '{\"b\": 2}' WHERE id = $1"]
+)
+def test_a_repeated_evaluation_is_one_round_trip_of_prepared_statements(sql):
+    schema = embedded_postgres.Schema("CREATE TABLE line (id int PRIMARY KEY, j jsonb)")
+    with closing(schema.engine):
+        bound = schema.bind(sql, [1])
+        work = EvaluateGathered(
+            ReadContext(0, schema.shards), bound.gathered, bound.columns, [[b'[[1,"{}"]]']], [], b""
+        )
+        work.plan_id = id(work)
+        work.run(schema.engine)
+        connection = process.database.connection
+        with (
+            patch.object(connection, "send_ahead", wraps=connection.send_ahead) as pipelines,
+            patch.object(connection, "run", wraps=connection.run) as scripts,
+        ):
+            outcome = work.run(schema.engine)
+    assert (outcome.error, outcome.row_count) == (None, 1)
+    assert (pipelines.call_count, scripts.call_count) == (1, 0)
+    (commands,) = pipelines.call_args.args
+    assert all(map(connection.prepared.name_of, commands))
 
 
 @pytest.fixture
