@@ -333,14 +333,18 @@ class PostgresConnection:
         """Sends each group of commands, followed by a synchronization point."""
         connection = self._connection
         connection.enter_pipeline_mode()
-        while self.prepared.dropped:
-            connection.send_close_prepared(self.prepared.dropped.pop())
-            self._unread.append(None)
-        for group in groups:
-            for command in group:
-                self._send_command(command)
-            connection.pipeline_sync()
-            self._syncs += 1
+        try:
+            while self.prepared.dropped:
+                connection.send_close_prepared(self.prepared.dropped.pop())
+                self._unread.append(None)
+            for group in groups:
+                for command in group:
+                    self._send_command(command)
+                connection.pipeline_sync()
+                self._syncs += 1
+        except BaseException:  # the next request would wait for the end of this pipeline for ever
+            self.close()
+            raise
 
     def _send_command(self, command: Command) -> None:
         connection = self._connection
