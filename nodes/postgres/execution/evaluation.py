@@ -308,7 +308,8 @@ class Evaluation:
         prepared.runs += 1
         self._enter = prepared.enter if prepared.enter is not None and self._fits_pipeline() else None
         if self._enter is None:
-            database.vacuum.count_dead_entries(sum([loader.changes_catalog(each.table) for each in self._plan.tables]))
+            tables = [stored.table for stored in self._plan.tables]
+            database.vacuum.count_dead_entries(sum(map(loader.changes_catalog, tables)))
 
     def _prepared_plan(self, entries: list[TableDef]) -> PreparedPlan:
         database = self._database
