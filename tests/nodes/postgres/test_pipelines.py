@@ -78,7 +78,7 @@ def test_a_join_is_not_quadratic_where_its_filter_keeps_far_more_rows_than_expec
     databases.run("INSERT INTO page SELECT generate_series(1, 600)")
     databases.run("INSERT INTO entry SELECT id, id, 'a', 'b' FROM page")
     sql = """SELECT count(*) FROM page LEFT JOIN entry ON entry.page = page.id::varchar(50)
-        WHERE (title || body) @@ to_tsquery('simple', 'a & b')"""
+        WHERE (title || body) @@ to_tsquery('simple', 'a & b') AND page.id / 10000 = 0"""
     assert assert_same(databases, sql).rows == [[600]]
     explained = databases.ours.explain(sql)
     assert "Join" in explained, explained
