@@ -175,6 +175,16 @@ class JoinedRange(msgspec.Struct, array_like=True):
     source: tuple[int, int]
 
 
+class Recursion(msgspec.Struct, array_like=True):
+    """Says that a scan only needs rows whose `column` has a value of the source `first`, or of the column `following`
+    in another such row. `first` is like `EqualityFilter.source`. See gather/recursion.py.
+    """
+
+    column: int
+    first: tuple[int, int]
+    following: int
+
+
 class SortKey(msgspec.Struct, array_like=True):
     """Describes one key of an ORDER BY. `column` is a position in the table."""
 
@@ -266,12 +276,14 @@ class Scan(msgspec.Struct, array_like=True):
     tokens: TokenSearch | None = None  # inverted indexes may narrow it
     first_matches: FirstMatches | None = None
     joined_ranges: list[JoinedRange] = []
+    recursion: Recursion | None = None
 
     @property
     def sources(self) -> list[tuple[int, int]]:
         """Returns the columns whose values may restrict it, each with the number of its scan in front."""
         joined = [equal.source for equal in self.equal if equal.source is not None]
-        return joined + [bound.source for bound in self.joined_ranges]
+        joined += [bound.source for bound in self.joined_ranges]
+        return joined if self.recursion is None else [*joined, self.recursion.first]
 
 
 class KeySearch(msgspec.Struct, array_like=True):

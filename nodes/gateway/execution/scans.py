@@ -16,6 +16,7 @@ import msgspec
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.candidates import CandidateFinder
 from nodes.gateway.execution.match_reads import first_matches
+from nodes.gateway.execution.recursive_reads import reachable_rows
 from nodes.gateway.execution.row_set import MAX_GATHERED_BYTES, MAX_IN_MEMORY_BYTES, GatheredRows
 from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, RowBatch, TablePages, TableScan, too_many_rows
 from nodes.gateway.execution.state import Execution
@@ -77,6 +78,8 @@ class ScanReader:
             for number, read in planned.items():
                 if read.scan.first_matches and (first := await first_matches(self._reads, read)) is not None:
                     by_scan[number] = first
+                elif read.scan.recursion and (reached := await reachable_rows(self._reads, number, read)) is not None:
+                    by_scan[number] = reached
             planned = {number: read for number, read in planned.items() if number not in by_scan}
             numbers = list(planned)
             self._order += [number for number in numbers if number not in self._order]

@@ -20,6 +20,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.gather import access_paths, indexes
 from nodes.sql.gather.first_matches import add_first_matches
 from nodes.sql.gather.joined_ranges import add_joined_ranges
+from nodes.sql.gather.recursion import add_recursions
 from nodes.sql.gather.row_filters import shape_of
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.self_joins import cover_self_joins
@@ -92,6 +93,7 @@ class GatherPlanner:
             if not any(scan.tokens for scan in plan.scans):  # a covered scan would lose them
                 cover_self_joins(plan, collector)
             add_joined_ranges(plan, collector)
+            add_recursions(plan, collector)
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
             for number, scan in enumerate(plan.scans):

@@ -13,7 +13,8 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 6. A subquery whose columns have effects, such as `nextval`, computes them for all its rows. So no join, min, max or
    sort above it restricts it.
 
-Further rules are in unions.py, first_matches.py, self_joins.py, transitivity.py, value_lists.py and joined_ranges.py.
+Further rules are in unions.py, first_matches.py, self_joins.py, transitivity.py, value_lists.py, joined_ranges.py and
+recursion.py.
 
 For example, `orders JOIN lines ON lines.order_id = orders.id WHERE orders.id = $1` has two scans. Rule 1 restricts that
 of `orders` to the id $1, and rule 2 that of `lines` to the ids of the gathered orders. planner.py decides which scan is

@@ -343,7 +343,7 @@ class CountOwnResults(msgspec.Struct, array_like=True, tag="own results"):
             return None
         if self.top_n.is_counted:
             ((value,),) = result.rows
-            return int({"t": 1, "f": 0}.get(value, value))  # the client may have asked for texts
+            return int(value == "t") if value in ("t", "f") else int(value)  # the client may have asked for texts
         own = rows.unpack(self.table, self.own)
         others = rows.unpack(self.table, self.others)
         return ordered_ranges.count_own_results(self.table, self.top_n, own, others, result.rows)

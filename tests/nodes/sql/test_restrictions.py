@@ -9,7 +9,11 @@ from tests.nodes.sql import tracker
 FEW = 100
 MINE = "SELECT id FROM tickets AS t WHERE owner = 5 AND"
 RANKED = "SELECT *, rank() OVER (PARTITION BY {} ORDER BY id) AS place FROM notes"
+WALK = """WITH RECURSIVE walk AS (SELECT id, parent FROM tickets WHERE {}
+    SELECT t.id, {} FROM walk JOIN tickets AS t ON {}) SELECT * FROM walk"""
 NARROW = [
+    WALK.format("id = 768 UNION ALL", "t.parent", "t.id = walk.parent"),
+    WALK.format("id = 1 UNION", "t.parent", "t.due = walk.id AND t.team > 0"),  # this walk comes back to its start
     f"{MINE} (due < 0 OR id IN (SELECT ticket FROM notes))",
     f"{MINE} (due < 0 OR (id, team) IN (SELECT ticket, words FROM notes))",
     f"{MINE} (due < 0 OR EXISTS (SELECT 1 FROM notes WHERE ticket = t.id LIMIT 1))",
@@ -43,6 +47,9 @@ NARROW = [
 ]
 # Each of these would change its answer if its subquery had only the rows with the outer keys.
 WHOLE = [
+    WALK.format("id = 768 UNION", "t.parent + 1", "t.id = walk.parent"),
+    WALK.format("id = 3 UNION", "t.parent", "t.owner = walk.id"),
+    WALK.format("id = 3 UNION", "t.parent", "t.parent = walk.id"),
     f"{MINE} id NOT IN (SELECT ticket FROM notes)",
     f"{MINE} id NOT IN (SELECT w.ticket FROM notes AS n LEFT JOIN watchers AS w ON w.id = n.id + 1)",
     f"{MINE} id NOT IN (SELECT ticket FROM watchers UNION ALL SELECT ticket FROM notes)",
@@ -123,6 +130,12 @@ def test_a_range_between_two_tables_locks_what_it_relied_on(databases):
     sql = "SELECT id FROM tickets WHERE due > (SELECT due FROM tickets WHERE id = 141)"
     writes = [f"UPDATE tickets SET {change}" for change in ("due = 999 WHERE id = 1", "due = 0 WHERE id = 141")]
     assert tracker.blocked_by(databases.ours, sql, writes) == writes
+
+
+def test_a_recursive_query_locks_the_level_that_it_has_found_empty(databases):
+    sql = WALK.format("id = 500 UNION ALL", "t.parent", "t.owner = walk.id")
+    writes = [f"UPDATE tickets SET {change} WHERE id = 1" for change in ("owner = 500", "title = 'new'")]
+    assert tracker.blocked_by(databases.ours, sql, writes) == writes[:1]
 
 
 def test_a_list_of_keys_restricts_the_table_that_is_joined_by_them(databases):

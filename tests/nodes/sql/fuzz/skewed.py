@@ -108,6 +108,8 @@ class SkewedGenerator:
         self._aliases = 0
 
     def query(self) -> Statement:
+        if self._chance(0.05):
+            return self._walk()
         sources, body = self._from_where()
         kinds: list[Callable[[list[Source], str], Statement]] = [self._rows, self._page, self._tied_page, self._count]
         return self._rng.choices(kinds, (2, 4, 2, 3))[0](sources, body)
@@ -151,6 +153,15 @@ class SkewedGenerator:
         shown = "DISTINCT " * self._chance(0.15) + ", ".join(order)
         sql = f"SELECT {shown} {body} ORDER BY {', '.join(order.values())}{self._limit()}"
         return Statement(sql, self._params, True)
+
+    def _walk(self) -> Statement:
+        """Returns a recursive query that goes from issue to issue, by their owners or their ranks."""
+        first, following = self._source("issues"), self._source("issues")
+        own, joined = self._rng.sample(("id", self._rng.choice(("owner", "rank"))), 2)
+        start = f"SELECT id, {own} AS next FROM {' AS '.join(first)} WHERE {self._condition([first])}"
+        step = f"SELECT id, {own} FROM (SELECT next FROM walk) AS last JOIN {' AS '.join(following)} ON {joined} = next"
+        where = f" WHERE {self._condition([following])}" if self._chance(0.5) else ""
+        return Statement(f"WITH RECURSIVE walk AS ({start} UNION {step}{where}) SELECT * FROM walk", self._params)
 
     def _count(self, sources: list[Source], body: str) -> Statement:
         column = self._column(self._rng.choice(sources))[0]
