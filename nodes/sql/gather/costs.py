@@ -32,6 +32,7 @@ FEW_KEYS = 100  # a unique key with at most this many values is taken without an
 # MAX_ENTRIES rows, or one in MAX_ENTRY_RATIO of a large table.
 MAX_ENTRIES = 5_000
 MAX_ENTRY_RATIO = 25
+SORTED_AGAIN_ROWS = 500  # see `_Estimate._limit`
 UNKNOWN_SELECTIVITY = 0.9  # of the conditions that no statistics describe; it is high, because a reader can try again
 _LAST_CHARACTER = "\U0010ffff"
 
@@ -191,6 +192,12 @@ class _Estimate:
         elif not path.is_full_order and row_filter.is_full_order:
             wanted += 1  # one more row shows whether the last one has ties
         offset = row_filter.offset if path.is_exact and path.order else 0
+        if row_filter.tries > 1 and self._is_known and not (path.is_ordered or offset):
+            # Each try sorts all rows again, so it takes enough of them to be worth that.
+            least = min(choice.returned / MAX_ENTRY_RATIO, SORTED_AGAIN_ROWS)
+            wanted = max(wanted, least * MAX_ENTRY_RATIO ** min(row_filter.tries - 2, 10))
+            if 2 * wanted > choice.returned:
+                return
         if path.index is not None and wanted - offset > max_entries(self._statistics):
             return
         choice.limit = ceil(wanted)

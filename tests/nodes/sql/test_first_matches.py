@@ -93,6 +93,12 @@ def test_a_statement_that_needs_later_rows_gets_them(databases, sql):
     tracker.compare(databases, sql)
 
 
+def test_a_limit_that_few_rows_pass_sorts_its_table_at_most_three_times(databases):
+    sql = "SELECT id FROM tickets WHERE md5(title) = md5('t999') ORDER BY title, id LIMIT 1"
+    tracker.compare(databases, sql)
+    assert tracker.rows_read(databases.ours, sql) <= 3 * tracker.TICKETS
+
+
 def test_a_subquery_is_read_only_for_the_rows_that_come_first_after_a_sort(databases):
     sql = "SELECT id, (SELECT count(*) FROM notes WHERE ticket = t.id) FROM tickets AS t WHERE due < 80"
     for rest in ("ORDER BY title LIMIT 3", "AND md5(title) < '2' ORDER BY team, md5(title) LIMIT 3"):
