@@ -32,7 +32,7 @@ FEW_KEYS = 100  # a unique key with at most this many values is taken without an
 # MAX_ENTRIES rows, or one in MAX_ENTRY_RATIO of a large table.
 MAX_ENTRIES = 5_000
 MAX_ENTRY_RATIO = 25
-SORTED_AGAIN_ROWS = 500  # see `_Estimate._limit`
+SORTED_AGAIN_ROWS = 500.0  # see `_Estimate._limit`
 UNKNOWN_SELECTIVITY = 0.9  # of the conditions that no statistics describe; it is high, because a reader can try again
 _LAST_CHARACTER = "\U0010ffff"
 

@@ -77,7 +77,7 @@ def cost_of(stored: IndexedTable, row_filter: RowFilter, statistics: TableStatis
         choice = costs.choose(stored, row_filter, statistics)[0]
         cost = choice.cost + costs.LOOKUP_COST * choice.matches
     elif statistics.generation and not statistics.rows:  # the sample of an empty table has no values
-        cost = costs.SCAN_COST
+        cost = float(costs.SCAN_COST)
     else:
         return None
     if row_filter.is_page:  # each page reads the scans before it again

@@ -449,12 +449,12 @@ class ScanCollector:
         if len(top["targetlist"] or ()) != 1 or top["qual"] or top.get("resconstantqual"):
             return None
         shown = top["targetlist"][0]["expr"]
-        below: Node = top["lefttree"]
         if top[""] == "AGG" and top["numCols"] == "0" and not top["groupingSets"]:
+            below: Node = top["lefttree"]
             is_count = shown.get("aggstar") == "true" and self.names.function(shown["aggfnoid"]) == "count"
             below = below["subplan"] if below[""] == "SUBQUERYSCAN" and not below["qual"] else below
             return below if is_count and not shown["aggfilter"] and below[""] == "LIMIT" else None
-        if top[""] != "RESULT" or below or shown.get("paramkind") != ParamKind.PARAM_EXEC:
+        if top[""] != "RESULT" or top["lefttree"] or shown.get("paramkind") != ParamKind.PARAM_EXEC:
             return None
         for initial in top["initPlan"] or ():
             is_shown = tree.numbers(initial["setParam"]) == [int(shown["paramid"])]

@@ -458,9 +458,9 @@ class SelectRun(PlanRun):
         if top_n is None or not top_n.is_shared:
             return self.row_count
         table = plan.scans[top_n.scan].table
-        found = [row for scan, rows in self.rows_by_scan.items() if plan.scans[scan].table == table for row in rows]
+        others = [row for scan, rows in self.rows_by_scan.items() if plan.scans[scan].table == table for row in rows]
         own = self.rows_by_scan[top_n.scan]
-        return ordered_ranges.count_own_results(plan.tables[table].table, top_n, own, found, self.result)
+        return ordered_ranges.count_own_results(plan.tables[table].table, top_n, own, others, self.result)
 
     def _evaluate(self) -> None:
         """Computes the result from the rows of all scans."""
