@@ -121,3 +121,12 @@ def test_a_refresh_by_a_trigger_needs_the_owner_and_holds_off_other_refreshes(ap
     while len(replies) < 3:
         app.cluster.run(10 * MS)
     assert admin.rows("SELECT id FROM ballots ORDER BY id") == [[1], [2], [3], [4]]
+
+
+def test_a_kept_check_replaces_no_constraint_of_a_user(app: Client) -> None:
+    admin = Client(app.cluster, 1)
+    admin.rounds("""CREATE TABLE forms (j jsonb CONSTRAINT "~" CHECK (jsonb_typeof(j) = 'object'))""")
+    admin.rounds("CREATE FUNCTION pass() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RETURN NEW; END $$")
+    admin.rounds("CREATE TRIGGER pass BEFORE INSERT ON forms FOR EACH ROW EXECUTE FUNCTION pass()")
+    admin.rounds("INSERT INTO forms VALUES ('{}')")
+    assert admin.rows("INSERT INTO forms VALUES ('[]')") == "constraint"

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from nodes.postgres.client.connection import PostgresConnection
 
-NAME = '"~"'  # PostgreSQL runs CHECKs in the order of their names, so this comes after the usual ones
+NAME = '"~txstore"'  # PostgreSQL runs CHECKs in the order of their names, so this comes after the usual ones
 
 
 def add_sql(sql_name: str, condition: str) -> str:
@@ -29,11 +29,9 @@ class VersionChecks:
 
     def keep(self, conditions: dict[str, str]) -> None:
         """Gives the tables with these SQL names their CHECKs, unless they have them."""
-        script = [
-            f"ALTER TABLE {name} DROP CONSTRAINT IF EXISTS {NAME}; {add_sql(name, condition)}"
-            for name, condition in conditions.items()
-            if self._conditions.get(name) != condition
-        ]
+        if any(self._conditions.get(name, condition) != condition for name, condition in conditions.items()):
+            self.drop_all()
+        script = [add_sql(name, condition) for name, condition in conditions.items() if name not in self._conditions]
         if script:
             self._may_have_any = True
             self._connection.commit("; ".join(script))

@@ -104,10 +104,10 @@ END $$;
 -- Drops the CHECKs that call txstore_version (catalog/version_checks.py).
 CREATE PROCEDURE pg_catalog.txstore_drop_version_checks() LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE target regclass; BEGIN
-    FOR target IN SELECT conrelid FROM pg_constraint WHERE conname = '~' AND conrelid <> 0
+    FOR target IN SELECT conrelid FROM pg_constraint WHERE conname = '~txstore' AND conrelid <> 0
         AND conbin::text ~ format(':funcid %s ', 'txstore_version'::regproc::oid)
     LOOP
-        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT "~"', target);
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT "~txstore"', target);
     END LOOP;
 END $$;
 
