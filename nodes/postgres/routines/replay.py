@@ -42,7 +42,7 @@ _STATEMENT = "TX003"  # see setup/41-replay.sql
 _RECORD_BYTES = 500  # each mark counts as this much towards the recorder's limit
 # These utility statements are no schema changes, so the sandbox refuses them as usual.
 _NO_SCHEMA_CHANGE = re.compile(
-    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
+    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DEALLOCATE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
 )
 _EFFECTFUL = {"nextval", "setval", "pg_notify"}
 # This finds an added column that gives the existing rows values from a sequence.
