@@ -22,6 +22,8 @@ from nodes.workers.tasks import WorkerTask
 from txstore.protocol.requests import Column
 
 MAX_KEPT_BYTES = 4 << 20  # of one worker's plans in their encoded form; a join of six wide tables has about 12 kB
+# A decoded plan takes about 13 times its encoded size, and many serve only once. So a small one counts as this much.
+MIN_PLAN_BYTES = 4 << 10
 MAX_PLAN_BYTES = 256 << 10  # the node does not cache larger plans either
 _LEFT_OUT = GatherPlan("", [])
 
@@ -51,7 +53,7 @@ class SentPlans:
         if kept is not None and (kept.columns is work.columns or kept.columns == work.columns):
             gathered = replace(work.gathered, plan=_LEFT_OUT)
             return WorkerTask(task.path, replace(work, gathered=gathered, columns=(), plan_id=kept.id))
-        size = len(msgspec.msgpack.encode((plan, work.columns)))
+        size = max(MIN_PLAN_BYTES, len(msgspec.msgpack.encode((plan, work.columns))))
         if kept is not None or size > MAX_PLAN_BYTES:
             return task
         forgotten = []

@@ -35,3 +35,11 @@ def test_a_plan_travels_again_only_after_it_was_evicted(monkeypatch: pytest.Monk
     was_sent = [has_sent_plan(sent, received, PLANS[number]) for number in (0, 1, 0, 2, 0, 1, 1)]
     assert was_sent == [True, True, False, True, False, True, False]
     assert len(received) == 2
+
+
+def test_a_worker_does_not_keep_thousands_of_small_plans() -> None:
+    sent = SentPlans()
+    received = ReceivedPlans()
+    for number in range(2_000):
+        has_sent_plan(sent, received, GatherPlan(f"SELECT {number}", []))
+    assert len(received) == 1_024
