@@ -310,6 +310,8 @@ class Evaluation:
         if self._enter is None:
             tables = [stored.table for stored in self._plan.tables]
             database.vacuum.count_dead_entries(sum(map(loader.changes_catalog, tables)))
+            if self._is_repeated and self._may_read_catalogs():  # code may have run since the entries were loaded
+                database.version_checks.drop_all()
 
     def _prepared_plan(self, entries: list[TableDef]) -> PreparedPlan:
         database = self._database

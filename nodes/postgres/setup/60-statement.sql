@@ -11,3 +11,6 @@ DECLARE shown text; BEGIN
     IF is_dry_run THEN shown := txstore_real_set_config('txstore.dry_run', 'on', true); END IF;
     DISCARD SEQUENCES;
 END $$;
+
+-- It would show the texts of other roles, and the names of our prepared statements (client/prepared.py).
+REVOKE EXECUTE ON FUNCTION txstore_real_pg_prepared_statement FROM PUBLIC;

@@ -15,7 +15,7 @@ from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.worker import process
 from nodes.sql.gather.reads import ReadContext
-from tests.nodes.sql.differential import difference
+from tests.nodes.sql.differential import REFUSED, difference
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest
 
@@ -70,6 +70,31 @@ def test_a_repeated_statement_follows_its_rows_and_its_table(databases):
             assert_same(databases, query, [first], runs=3)
         databases.run(change)
     assert len(assert_same(databases, query, [1]).rows) == 1
+
+
+def test_a_repeated_query_of_the_catalogs_shows_no_check_that_code_has_left(databases):
+    databases.run("CREATE TABLE t (id int PRIMARY KEY)")
+    databases.run("CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'")
+    databases.run("CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()")
+    for id in range(3):
+        assert_same(databases, "SELECT conname FROM pg_constraint WHERE conrelid = 't'::regclass ORDER BY 1")
+        databases.run("INSERT INTO t VALUES ($1)", [id])
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT statement FROM txstore_real_pg_prepared_statement()",
+        "DO $$ BEGIN EXECUTE 'CREATE TABLE u (); DEALLOCATE ALL'; RAISE 'undone'; END $$",
+    ],
+    ids=["read", "drop"],
+)
+def test_a_client_cannot_reach_the_prepared_statements_of_a_worker(databases, sql):
+    databases.run("CREATE SEQUENCE s")
+    query = "SELECT nextval('s'), '{}'::jsonb #> '{a}'"
+    assert_same(databases, query, runs=2)
+    assert databases.ours.query(sql).error == REFUSED
+    assert_same(databases, query)
 
 
 def test_a_join_is_not_quadratic_where_its_filter_keeps_far_more_rows_than_expected(databases):
