@@ -673,8 +673,15 @@ def _is_relabelled(coercion: Node) -> bool:
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
     """Returns whether an error of this condition would not depend on the row, as in `x = 1 / $1`. An invalid pattern of
-    LIKE counts as such an error too, unless the pattern comes from the row.
+    LIKE counts as such an error too, unless the pattern comes from the row. Within AND, OR and NOT, only that counts,
+    because they often guard a division.
     """
+    if part[""] == "BOOLEXPR":
+        return all(
+            (operand[""] == "BOOLEXPR" or _is_plain_like(scope, operand)) and _fails_for_all_rows(scope, operand)
+            for operand in expressions.operands_of(part["boolop"], part["args"])
+            if scope.translate(operand).may_fail
+        )
     if part[""] != "OPEXPR":
         return False
     items = [scope.translate(argument) for argument in part["args"]]
@@ -682,6 +689,12 @@ def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:
     if is_like and items[-1].uses_row:
         return False
     return not any(item.may_fail and item.uses_row for item in items)
+
+
+def _is_plain_like(scope: expressions.Scope, part: Node) -> bool:
+    """Returns whether a condition is LIKE, ILIKE or one of their negations, with operands that cannot fail."""
+    is_like = part[""] == "OPEXPR" and "~~" in scope.names.operator(part["opno"])
+    return is_like and not any(scope.translate(argument).may_fail for argument in part["args"])
 
 
 def _bind_params(

@@ -117,6 +117,13 @@ def test_a_row_that_only_another_scan_needs_causes_no_error(databases, condition
         tracker.compare(databases, f"SELECT (SELECT max(title) FROM tickets WHERE owner = 6), ({found})")
 
 
+def test_the_shards_apply_a_search_over_several_columns(databases):
+    sql = """SELECT id, (SELECT count(*) FROM notes WHERE ticket = t.id) FROM tickets AS t
+        WHERE upper(title) LIKE upper($1) OR (title ILIKE $2 AND NOT title LIKE '%1')"""
+    tracker.compare(databases, sql, ["%t77%", "T99_"])
+    assert tracker.rows_read(databases.ours, sql, ["%t77%", "T99_"]) < tracker.TICKETS + FEW
+
+
 def test_a_write_that_joins_a_list_reads_and_locks_only_its_rows(databases):
     update = "UPDATE tickets AS t SET title = v.title FROM {} AS v (id, title) WHERE t.id = v.id RETURNING t.*"
     unnested = update.format("unnest($1::int[], $2::text[])")
