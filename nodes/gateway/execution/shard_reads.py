@@ -253,8 +253,14 @@ class ShardReads:
         """Runs a round with the plan check as the first fragment of `shard`. The check's empty answer is left out."""
         check = plan_check(self._unvalidated, self.absent)
         check.locks += [Lock(table, b"", LockMode.IX) for table in sorted(self._written)]
+        entries = self._unvalidated
         self._unvalidated = ()
-        answers = await self._round(self._rounds, {**parts, shard: [check, *parts.get(shard, [])]})
+        try:
+            answers = await self._round(self._rounds, {**parts, shard: [check, *parts.get(shard, [])]})
+        except SnapshotTooOld, TooLarge:
+            # The statement may go on in another way, and this error may have hidden another shard's refusal.
+            self._unvalidated = entries
+            raise
         return {**answers, shard: answers[shard][1:]}
 
     async def _round(self, access: ShardAccess, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:

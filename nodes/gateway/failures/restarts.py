@@ -1,8 +1,9 @@
 """Runs a statement again after a failure that can be mended. `Reason` lists these (docs/architecture/sql.md#restarts).
 
 Something must change before the next run, and the *owner* of that thing calls `with_restarts`. A session owns its
-advisory locks, a request its plan and its attempt, and a transaction its locks and its snapshot. These loops are
-nested. A failure that one owner declines goes on to the next, and at last to the client.
+advisory locks, a request its plan and its attempt, a transaction its locks, and a `StatementRun` in it the plan, the
+search and the snapshot. These loops are nested. A failure that one owner declines goes on to the next, and at last to
+the client.
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """
