@@ -339,7 +339,7 @@ class CountOwnResults(msgspec.Struct, array_like=True, tag="own results"):
 
     def run(self, _: object = None) -> int | None:
         result = msgspec.msgpack.decode(self.result, type=Result)
-        if result.next or len(result.rows) < result.row_count:  # some rows are in files, or in JSON
+        if result.next or result.json:  # some rows are in files, or in JSON
             return None
         if self.top_n.is_counted:
             ((value,),) = result.rows

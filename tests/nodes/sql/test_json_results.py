@@ -8,7 +8,9 @@ from typing import Any
 import msgspec
 
 from nodes.sql.fragments import Fragment, ShardRows
-from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
+from nodes.sql.gather.steps import CountOwnResults
+from nodes.sql.plan import BoundStatement, MergePlan, PlanKind, ShardSql, TopN
+from nodes.sql.schema import ColumnDef, TableDef
 from nodes.workers.tasks import MergeRows
 from txstore.protocol.json_values import LARGE_BYTES, large_as_text, result_to_json
 from txstore.protocol.requests import Column, Result
@@ -61,3 +63,10 @@ def test_a_large_result_has_the_notices_of_both_the_worker_and_the_gateway() -> 
     result.notices = [*result.notices, {"message": "gateway"}]
     sent = msgspec.json.decode(msgspec.json.encode(result_to_json(result)))
     assert sent["notices"] == [{"message": "worker"}, {"message": "gateway"}]
+
+
+def test_a_result_in_json_text_does_not_pass_for_an_empty_one() -> None:
+    table = TableDef(4, "visits", 4, 1, (ColumnDef("id", "INT"),), (0,), (0,))
+    top_n = TopN(0, [], True, ShardSql("1000, 0"), is_shared=True)
+    result = msgspec.msgpack.encode(merged(1_000, from_json=True))
+    assert CountOwnResults(table, top_n, [], [], result).run() is None
