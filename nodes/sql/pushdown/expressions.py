@@ -368,17 +368,20 @@ class Scope:
 
     def _row_comparison(self, node: Node) -> TypedExpr | None:
         """Translates `(a, b) > (x, y)` as `a >= x AND (a > x OR b > y)`, so that a key can search by the first part."""
-        ids = [str(id) for id in tree.numbers(node["opnos"])]
-        names = [self.names.operator(id) for id in ids]
+        names = [self.names.operator(str(id)) for id in tree.numbers(node["opnos"])]
         name = names[0]
-        if len(ids) > MAX_ROW_WIDTH or set(names) != {name} or name not in operators.COMPARISONS:
+        if len(names) > MAX_ROW_WIDTH or set(names) != {name} or name not in operators.COMPARISONS:
             return None
         pairs = []
-        for id, collation, *args in zip(ids, node["inputcollids"][1:], node["largs"], node["rargs"], strict=True):
-            # PostgreSQL does not compute the pairs after the first one that differs.
-            if self.translate({"": "OPEXPR", "opno": id, "inputcollid": collation, "args": args}).may_fail:
+        for collation, *args in zip(node["inputcollids"][1:], node["largs"], node["rargs"], strict=True):
+            if not self.names.collation(collation).is_bytewise or (
+                collation == collations.NONE and _has_collation(args)
+            ):
                 return None
-            pairs.append((self.translate(args[0]), self.translate(args[1])))
+            left, right = map(self.translate, args)
+            if left.may_fail or right.may_fail:  # PostgreSQL does not compute the pairs after the first that differs
+                return None
+            pairs.append((left, right))
         rest = self._compare(pairs[-1][0], name, pairs[-1][1])
         for left, right in reversed(pairs[:-1]):
             reaches = self._compare(left, f"{name[0]}=", right)

@@ -111,8 +111,9 @@ def nested(text: str, innermost: str) -> str:
         nested("nullif({}, 1)", "id"),
         nested("date_trunc('day', {})", "now()"),
         nested("(balance < 1.5 OR ({}))", "open"),
+        nested("((id, (id, {}) > (1, true)) > (1, true))", "open"),
     ],
-    ids=["CASE", "BETWEEN", "IN", "nullif", "date_trunc", "OR"],
+    ids=["CASE", "BETWEEN", "IN", "nullif", "date_trunc", "OR", "rows"],
 )
 def test_repeated_operands_do_not_double_with_each_nesting_level(time_limit, schema, sql):
     with time_limit(), suppress(TooLarge):
