@@ -9,15 +9,7 @@ A row that is greater than some value of the other scan is greater than the leas
 from __future__ import annotations
 
 from nodes.sql.gather.estimates import key_expressions
-from nodes.sql.gather.lineage import (
-    DISCARDED,
-    JOINS,
-    ColumnSource,
-    Lineage,
-    join_conditions,
-    side_of,
-    strip_relabel,
-)
+from nodes.sql.gather.lineage import JOINS, ColumnSource, Lineage, is_discarded_by, join_conditions, strip_relabel
 from nodes.sql.gather.scans import COMMUTED, ScanCollector
 from nodes.sql.plan import GatherPlan, JoinedRange
 from nodes.sql.pushdown.expressions import conjuncts
@@ -39,7 +31,7 @@ def add_joined_ranges(plan: GatherPlan, collector: ScanCollector) -> None:
             if not is_join:
                 param = strip_relabel(partner)
                 source = params.get(param["paramid"]) if param.get("paramkind") == ParamKind.PARAM_EXEC else None
-            elif side_of(operand) in DISCARDED[node["jointype"]] and side_of(operand) != side_of(partner):
+            elif is_discarded_by(node, operand, partner):
                 source = lineage.origin(node, partner)
             else:
                 continue

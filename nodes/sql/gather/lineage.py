@@ -10,6 +10,8 @@ a LIMIT, where other rows would move up, or in a CTE, which other scans read too
 
 The rows of other scans may still form a part of a group that is not needed. PostgreSQL computes its result before it
 discards that. So no condition is moved below an expression such as `1 / sum(x)`, which may fail for that part alone.
+These rows also lack their partners. So if a table is read twice, no condition is moved below a filter such as
+`1 / (SELECT count(*) …) > 0` either.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from nodes.sql import tree
 from nodes.sql.pushdown import expressions
 from nodes.sql.schema import TableDef
-from nodes.sql.tree import JoinType, Node, NullTestType
+from nodes.sql.tree import JoinType, Node, NullTestType, RTEKind
 from nodes.sql.values import key_casts, types
 
 # A plan's variables refer to its two inputs by these numbers, which are PostgreSQL's OUTER_VAR and INNER_VAR.
@@ -89,6 +91,7 @@ class Lineage:
     positions: dict[int, int] = field(default_factory=dict)  # the scan of each plan node, by the node's identity
     extremes: dict[int, ColumnSource] = field(default_factory=dict)  # by the identity of a min or max
     _effects_below: dict[int, bool] = field(default_factory=dict)  # by the identity of a plan node
+    _failing_filters: dict[int, bool] = field(default_factory=dict)  # likewise
 
     def plan_of(self, subplan: Node) -> Node:
         """Returns the plan to which a SUBPLAN node refers."""
@@ -128,7 +131,7 @@ class Lineage:
                 origin
                 and replace(
                     origin,
-                    may_restrict=origin.may_restrict and may_restrict,
+                    may_restrict=origin.may_restrict and may_restrict and not self._may_fail_on_other_rows(below),
                     may_be_null=is_filled or (origin.may_be_null and not is_tested),
                 )
                 for origin in self.origins(below, shown, may_cast)
@@ -150,6 +153,14 @@ class Lineage:
     def restrictable(self, node: Node, expression: Node, may_cast: bool = True) -> list[ColumnSource]:
         """Returns those `origins` whose scans an equality of the expression may restrict."""
         return [origin for origin in self.origins(node, expression, may_cast) if origin and origin.may_restrict]
+
+    def restricting_equalities(self, join: Node) -> list[tuple[Node, Node]]:
+        """Returns the operands of the join's equalities, as pairs whose first one is on a side that the join discards
+        unless it matches. An equality of an inner join gives two pairs.
+        """
+        parts = [part for part in join_conditions(join) if part[""] == "OPEXPR" and self.is_equality(part)]
+        pairs = [pair for part in parts for pair in (part["args"], part["args"][::-1])]
+        return [(operand, partner) for operand, partner in pairs if is_discarded_by(join, operand, partner)]
 
     def cast_in(self, expression: Node) -> Node | None:
         """Returns the node of the cast, if the expression converts a value by its text, and cuts no key short."""
@@ -186,6 +197,16 @@ class Lineage:
             return False
         # A grouped query shows no columns but those on which its groups agree.
         return prefix == "grp" or variable["varattno"] in (node[f"{prefix}ColIdx"] or ())
+
+    def _may_fail_on_other_rows(self, node: Node) -> bool:
+        """Returns whether the node's filter may fail for a row that only another scan of the same table has found."""
+        if not self.statement["subplans"]:
+            return False
+        if id(node) not in self._failing_filters:
+            ids = [entry["relid"] for entry in self.statement["rtable"] if entry["rtekind"] == RTEKind.RTE_RELATION]
+            filters = tree.walk([node["qual"], node.get("joinqual")])
+            self._failing_filters[id(node)] = len(set(ids)) < len(ids) and self.may_fail_on_fewer_rows(filters)
+        return self._failing_filters[id(node)]
 
     def may_fail_on_fewer_rows(self, nodes: Iterable[Node]) -> bool:
         """Returns whether one of the nodes takes an aggregate or a subquery as a divisor, or takes its log or root."""
@@ -255,6 +276,12 @@ def join_conditions(join: Node) -> list[Node]:
     """Returns the conjuncts that decide whether two rows match."""
     clauses = [*(join.get("hashclauses") or ()), *(join.get("mergeclauses") or ()), *(join["joinqual"] or ())]
     return expressions.conjuncts(clauses)
+
+
+def is_discarded_by(join: Node, operand: Node, partner: Node) -> bool:
+    """Returns whether the join discards a row whose `operand` matches no `partner` of the other side."""
+    side = side_of(operand)
+    return side in DISCARDED[join["jointype"]] and side != side_of(partner)
 
 
 def side_of(operand: Node) -> str:

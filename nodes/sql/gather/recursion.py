@@ -10,7 +10,7 @@ nodes/gateway/execution/recursive_reads.py reads them.
 from __future__ import annotations
 
 from nodes.sql import tree
-from nodes.sql.gather.lineage import DISCARDED, JOINS, ColumnSource, join_conditions, side_of
+from nodes.sql.gather.lineage import JOINS, ColumnSource
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.plan import GatherPlan, Recursion
 from nodes.sql.schema import UUID
@@ -27,11 +27,9 @@ def add_recursions(plan: GatherPlan, collector: ScanCollector) -> None:
     for union in () if collector.has_repeated_scans else unions:
         joins = [node for node in tree.walk(union["righttree"]) if node[""] in JOINS]
         for join in () if lineage.calls_with_effects([union]) else joins:
-            for part in [clause for clause in join_conditions(join) if clause[""] == "OPEXPR"]:
-                for operand, partner in (part["args"], part["args"][::-1]) if lineage.is_equality(part) else ():
-                    if side_of(operand) in DISCARDED[join["jointype"]] and side_of(operand) != side_of(partner):
-                        for target in lineage.restrictable(join, operand, may_cast=False):
-                            _add(plan, collector, union, target, lineage.first_shown(join, partner))
+            for operand, partner in lineage.restricting_equalities(join):
+                for target in lineage.restrictable(join, operand, may_cast=False):
+                    _add(plan, collector, union, target, lineage.first_shown(join, partner))
 
 
 def _add(

@@ -45,8 +45,8 @@ from nodes.sql.gather.lineage import (
     SIDES,
     ColumnSource,
     Lineage,
+    is_discarded_by,
     join_conditions,
-    side_of,
     strip_relabel,
 )
 from nodes.sql.gather.subqueries import searched_columns, subplans_in
@@ -264,8 +264,7 @@ class ScanCollector:
             for operand, partner in (
                 (part["args"], part["args"][::-1]) if folding or self.lineage.is_equality(part) else ()
             ):
-                side = side_of(operand)
-                if side not in DISCARDED[node["jointype"]] or side == side_of(partner):
+                if not is_discarded_by(node, operand, partner):
                     continue
                 source = self.lineage.origin(node, partner, may_cast=not folding)
                 for target in self.lineage.restrictable(node, operand, may_cast=not folding):
@@ -510,12 +509,10 @@ class ScanCollector:
         (filled,) = DISCARDED[node["jointype"]]
         partner = self._shown_once(node[SIDES[filled]], unique_keys)
         columns = set()
-        for part in [clause for clause in join_conditions(node) if clause[""] == "OPEXPR"]:
-            for operand, value in (part["args"], part["args"][::-1]) if self.lineage.is_equality(part) else ():
-                origin = self.lineage.origin(node, operand)
-                is_column = side_of(value) == kept and self.lineage.origin(node, value, may_cast=True) is not None
-                if origin is not None and origin.scan == partner and is_column:
-                    columns.add(origin.column)
+        for operand, value in self.lineage.restricting_equalities(node):
+            origin = self.lineage.origin(node, operand)
+            if origin is not None and origin.scan == partner and self.lineage.origin(node, value, may_cast=True):
+                columns.add(origin.column)
         is_unique = partner >= 0 and any(key <= columns for key in unique_keys[partner])
         return self._shown_once(node[SIDES[kept]], unique_keys) if is_unique else -1
 

@@ -8,7 +8,7 @@ This is rule 2 of scans.py, with values that are known before any read.
 
 from __future__ import annotations
 
-from nodes.sql.gather.lineage import DISCARDED, JOINS, join_conditions, side_of, strip_relabel
+from nodes.sql.gather.lineage import JOINS, strip_relabel
 from nodes.sql.gather.scans import ScanCollector, equality_filter
 from nodes.sql.plan import EqualityFilter
 from nodes.sql.pushdown.expressions import Scope, TypedExpr, Untranslatable
@@ -26,16 +26,13 @@ def add_value_lists(collector: ScanCollector) -> None:
     for node, _ in collector.visited:
         if node[""] not in JOINS or lineage.has_effects_below(node):
             continue
-        for part in [clause for clause in join_conditions(node) if clause[""] == "OPEXPR"]:
-            for operand, partner in (part["args"], part["args"][::-1]) if lineage.is_equality(part) else ():
-                side = side_of(operand)
-                listed = lineage.first_shown(node, partner)
-                if side not in DISCARDED[node["jointype"]] or side == side_of(partner) or listed is None:
-                    continue
-                for target in lineage.restrictable(node, operand, may_cast=False):
-                    scope = Scope(collector.names, lineage.tables[target.scan], collector.parameters, source="")
-                    if (equal := _equality(scope, scope.column_at(target.column), *listed)) is not None:
-                        collector.scans[target.scan].equal.append(equal)
+        for operand, partner in lineage.restricting_equalities(node):
+            if (listed := lineage.first_shown(node, partner)) is None:
+                continue
+            for target in lineage.restrictable(node, operand, may_cast=False):
+                scope = Scope(collector.names, lineage.tables[target.scan], collector.parameters, source="")
+                if (equal := _equality(scope, scope.column_at(target.column), *listed)) is not None:
+                    collector.scans[target.scan].equal.append(equal)
 
 
 def _equality(scope: Scope, column: TypedExpr, node: Node, position: int) -> EqualityFilter | None:

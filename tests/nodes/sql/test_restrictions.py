@@ -71,8 +71,9 @@ WHOLE = [
     "SELECT id FROM tickets JOIN unnest('{5,6}'::int[]) WITH ORDINALITY AS v (number, id) USING (id)",
     "SELECT n.id FROM notes AS n WHERE NOT EXISTS (SELECT FROM teams WHERE n.ticket < id)",
     "SELECT id FROM notes WHERE NOT (ticket, id) < (399, 799) OR (author, ticket) <= (0, 300)",
+    """SELECT id FROM teams WHERE (name COLLATE "und-x-icu", id) < ('U', 0) AND (id, 1 / (id - 2)) > (1, 0)""",
 ]
-# Each of these would fail if it had only a part of a group that it discards.
+# Each of these would fail if it had only a part of the group or of the partners of a row that it discards.
 DIVISIONS = [
     """SELECT share FROM tickets AS t JOIN (SELECT team, 1000 / (count(*) - 1) AS share FROM tickets GROUP BY team) AS s
         ON s.team = t.owner WHERE t.id = 2""",
@@ -84,6 +85,10 @@ DIVISIONS = [
     """SELECT t.id FROM tickets AS t JOIN watchers AS w ON w.person = t.parent
         WHERE t.id IN (2, 4, 6) AND w.person IN (1, 2)
         AND 6 / (SELECT count(*) FROM notes WHERE ticket = t.parent) > 0""",
+    # Only the other scan of the tickets finds the ticket 7, so the notes that it needs here must be read all the same.
+    """SELECT t.id, (SELECT title FROM tickets WHERE id = 7) FROM tickets AS t
+        JOIN (VALUES (1), (2)) AS v (parent) USING (parent)
+        WHERE 6 / (SELECT count(*) FROM notes WHERE id = t.id) > 0""",
 ]
 
 
