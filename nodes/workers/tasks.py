@@ -56,7 +56,6 @@ from nodes.sql.gather.steps import (
     NewRows,
     PlanRead,
     RereadRows,
-    SameRows,
     TakeTopN,
 )
 from nodes.sql.gather.union_choice import ChooseUnions, UniteKeys
@@ -142,7 +141,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | EstimateScans | ChooseUnions | UniteKeys | PlanMatches | AggregateEntries | AggregateRows
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | PlanDdl
         | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
-        | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
+        | FillCopy | ReadCache | CleanCache | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
         | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics

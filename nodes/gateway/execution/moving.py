@@ -56,7 +56,7 @@ async def clear_rows(execution: Execution) -> GatherResult:
         present = (await scan.next_page()).packed
         if present:
             return await _write_rows(execution, ClearRows(execution.context, execution.gathered, present))
-    return _counted(0)
+    return GatherResult.of(Result(row_count=0))
 
 
 async def set_sequences(execution: Execution) -> GatherResult:
@@ -69,7 +69,7 @@ async def set_sequences(execution: Execution) -> GatherResult:
         fragments = sequences.fragments_of(stored.table, sequences.update_to_set(stored.table, state, False))
         parts.setdefault(sequences.shard_of(stored.table, execution.context.shards), []).extend(fragments)
     await execution.reads.run(parts)
-    return _counted(len(execution.plan.tables))
+    return GatherResult.of(Result(row_count=len(execution.plan.tables)))
 
 
 def _for_update(execution: Execution) -> ReadContext:
@@ -79,8 +79,4 @@ def _for_update(execution: Execution) -> ReadContext:
 async def _write_rows(execution: Execution, task: MoveRows | ClearRows) -> GatherResult:
     outcome: GatherResult = await evaluate(execution.reads, task)
     await execution.reads.write(outcome.steps)
-    return _counted(outcome.row_count)
-
-
-def _counted(row_count: int) -> GatherResult:
-    return GatherResult(msgspec.Raw(msgspec.msgpack.encode(Result(row_count=row_count))), row_count)
+    return GatherResult.of(Result(row_count=outcome.row_count))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.execution.evaluation import GatherResult
@@ -15,5 +13,5 @@ async def restore_rows(execution: Execution) -> GatherResult:
     task = RestoreRows(execution.context, execution.gathered, execution.gateway.statements.seed())
     outcome: GatherResult = await evaluate(execution.reads, task)
     await execution.write(outcome)
-    outcome.result = msgspec.Raw(msgspec.msgpack.encode(Result(row_count=outcome.row_count)))
+    outcome.result = GatherResult.of(Result(row_count=outcome.row_count)).result
     return outcome

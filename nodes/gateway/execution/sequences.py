@@ -331,7 +331,7 @@ class SequenceRanges:
         self._deadline = deadline
         self._is_dry = is_dry_run
         # If the statement may call setval, each sequence starts with `is_called`. Only then can `read_sequences`, in
-        # nodes/postgres/execution/evaluation.py, tell a sequence that was set from one that was left alone.
+        # nodes/postgres/execution/sequences.py, tell a sequence that was set from one that was left alone.
         self.starts = [SequenceState(arbitrary_value(sequence), plan.sets_sequences) for sequence, _ in plan.sequences]
         self._counts = [0] * len(self.starts)  # how many values it has really taken after each start
         self._drawn = gathered.drawn

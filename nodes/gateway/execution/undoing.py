@@ -36,7 +36,7 @@ async def judge_undo(execution: Execution) -> GatherResult:
         if packed := candidates.packed:
             comparison = FindRivals(gathered, search.read.index, search.old_rows, packed)
             findings.append(await evaluate(reads, comparison))
-    return _encoded(Result(rows=[[encoded] for encoded in findings], row_count=len(findings)))
+    return GatherResult.of(Result(rows=[[encoded] for encoded in findings], row_count=len(findings)))
 
 
 async def _supply_values(execution: Execution, task: JudgeRows, outcome: Judgement | Draws) -> JudgeRows | None:
@@ -67,8 +67,4 @@ async def undo_rows(execution: Execution) -> GatherResult:
     outcome: GatherResult = await evaluate(execution.reads, UndoRows(execution.context, execution.gathered))
     await execution.reads.write(outcome.steps)
     access.defer_to_commit(outcome.checks)  # a later statement may bring back a parent, or remove a child
-    return _encoded(Result(row_count=outcome.row_count))
-
-
-def _encoded(result: Result) -> GatherResult:
-    return GatherResult(msgspec.Raw(msgspec.msgpack.encode(result)), result.row_count)
+    return GatherResult.of(Result(row_count=outcome.row_count))

@@ -34,7 +34,8 @@ from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.ddl.time_input import with_time_input
 from nodes.postgres.ddl.way_back import NeedsOtherRole, with_logged_statements
-from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
+from nodes.postgres.execution.evaluation import GatherResult, encoded_steps
+from nodes.postgres.execution.sequences import read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.planning import time_input
 from nodes.postgres.planning.analysis import client_error_positions, refuse_physical_conversion

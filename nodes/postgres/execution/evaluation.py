@@ -39,13 +39,14 @@ from nodes.postgres.client.connection import (
     Cells,
     PostgresLost,
     Result,
-    cells,
     result_too_large,
     size_of,
 )
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution.deltas import as_changes
 from nodes.postgres.execution.nested_loops import NO_NESTED_LOOPS, avoid_quadratic_joins, may_be_quadratic
+from nodes.postgres.execution.sequences import read_sequences, sequences_query, set_sequences_commands
 from nodes.postgres.loader import report_damage
 from nodes.postgres.planning import permission_checks, time_input
 from nodes.postgres.planning.creation import refuse_other_sessions
@@ -53,7 +54,7 @@ from nodes.postgres.session import effects
 from nodes.postgres.session.context import enter, enter_sql, leave, leave_sql
 from nodes.postgres.worker import process, with_database
 from nodes.sql import routines, text
-from nodes.sql.gather import changes, indexes, rows
+from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import SpoolCursor
@@ -62,7 +63,6 @@ from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
 from nodes.sql.schema import NO_LAYER, ROUTINES, CatalogLayer, SequenceState, TableDef
-from nodes.sql.sequences import definition_of
 from nodes.sql.text import uses_name
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
@@ -137,6 +137,11 @@ class GatherResult(msgspec.Struct, array_like=True):
     cached_rows_read: list[int] = []  # from each table of the plan, if it has run on their copies (table_cache.py)
     clock_readings: list[int] = []  # the first times that clock_timestamp() has returned, if the run may be repeated
 
+    @classmethod
+    def of(cls, result: StatementResult) -> GatherResult:
+        """Returns an outcome that has nothing but this result."""
+        return cls(msgspec.Raw(msgspec.msgpack.encode(result)), result.row_count)
+
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     """A task that runs a statement on the `rows` of its tables. `seq_states` has the state of each of its sequences.
@@ -190,7 +195,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
 class Evaluation:
     """One run of a statement on rows that fit in memory.
 
-    external.py, table_cache.py and routines/code.py replace some of its steps. Methods name a table by its position in
+    external.py, table_cache.py and routines/run.py replace some of its steps. Methods name a table by its position in
     `plan.tables`.
     """
 
@@ -615,7 +620,7 @@ class Evaluation:
         commands = [*commands_of(leave_sql(self._database, self._plan.times))]
         commands += self._queries_of([*self._skipping_tables, *self._work.marked_tables], _UNTOUCHED)
         commands += self._changes_queries() if self._written else []
-        return [*commands, _sequences_query(self._sequences)] if self._plan.sequences else commands
+        return [*commands, sequences_query(self._sequences)] if self._plan.sequences else commands
 
     def _fill_by_script(self, queries: list[Command], suspends: bool) -> list[Result]:
         """Fills the tables by COPY, and returns the results of the `queries` on them."""
@@ -683,7 +688,7 @@ class Evaluation:
         now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
         seed = str(int.from_bytes(work.random_key[:8]) / 2**64)
         values = *loader.clock_texts(now_us, work.gathered.statement_us), session, seed, str(work.is_dry_run)
-        commands = _set_sequences(self._sequences, work.seq_states) if plan.sequences else []
+        commands = set_sequences_commands(self._sequences, work.seq_states) if plan.sequences else []
         commands.append(Command("CALL pg_catalog.txstore_begin_statement($1, $2, $3, $4, $5)", values))
         commands += map(Command, effects.cluster_rows_sql(plan, work.gathered.cluster_rows))
         if plan.runs_code or plan.resolves_conflicts or plan.has_effects:
@@ -888,61 +893,6 @@ def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:
     return {"severity": "WARNING", "sqlstate": LEFT_OUT, "message": message}
 
 
-def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
-    """Returns the removed and added rows of a table, and the entries that its indexes lose and gain, by the ids of all
-    these. An index entry that would be removed and added again is left out.
-    """
-    table = stored.table
-    deltas = {table.id: TableDelta(table, [fetched.row for fetched in removed], [fetched.row for fetched in added])}
-    if not stored.indexes:
-        return deltas
-    groups = _without_kept_tokens(stored, removed, added)
-    old, new = ([fetched.entries(table, stored.indexes) for fetched in group] for group in groups)
-    for at, index in enumerate(stored.indexes):
-        deleted, inserted = (
-            [tuple(entry) for of_row in group if (entry := of_row[at]) is not None] for group in (old, new)
-        )
-        unchanged = set(deleted) & set(inserted)
-        detail = indexes.detail_of(index)
-        # An index that is not lossless may give different values the same entry. So an entry counts as changed if the
-        # values behind it have changed, because these must be checked for conflicts.
-        if detail.is_unique and not detail.is_lossless:
-            old_values, new_values = (
-                {
-                    (tuple(entries[at] or ()), *[fetched.row[column] for column in detail.columns])
-                    for fetched, entries in zip(*side, strict=True)
-                }
-                for side in ((removed, old), (added, new))
-            )
-            # Each item is an entry with the values behind it. Code may write a row several times.
-            unchanged -= {item[0] for item in new_values - old_values}
-        gone, fresh = ([list(entry) for entry in group if entry not in unchanged] for group in (deleted, inserted))
-        deltas[index.id] = TableDelta(index, gone, fresh)
-    return deltas
-
-
-def _without_kept_tokens(
-    stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]
-) -> list[list[loader.FetchedRow]]:
-    """Returns both lists of rows, without their keys in the inverted indexes in which these stay the same. So nobody
-    has to compute their tokens.
-    """
-    groups = [removed, added]
-    for at in [at for at, index in enumerate(stored.indexes) if index.is_inverted and removed and added]:
-        indexed = [[(rows.key_of(stored.table, row.row), *(row.keys[at] or ())) for row in group] for group in groups]
-        kept = set(indexed[0]).intersection(indexed[1])
-        groups = [
-            [
-                fetched._replace(keys=[*fetched.keys[:at], None, *fetched.keys[at + 1 :]])
-                if values in kept
-                else fetched
-                for fetched, values in zip(*side, strict=True)
-            ]
-            for side in zip(groups, indexed, strict=True)
-        ]
-    return groups
-
-
 def encoded_steps(context: ReadContext, changed: list[TableDelta], shown_keys: Sequence[int] = ()) -> list[msgspec.Raw]:
     """Returns the steps that write these changes. Raises TooLarge if they have too many bytes.
 
@@ -957,34 +907,3 @@ def encoded_steps(context: ReadContext, changed: list[TableDelta], shown_keys: S
 def _too_many_changes() -> TooLarge:
     message = f"this statement may change {MAX_CHANGED_ROWS} rows or {MAX_CHANGED_BYTES >> 20} MiB at once"
     return overflow(f"{message}; it had no effect. Split it into several statements")
-
-
-def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) -> str:
-    """Returns the statements that give the sequences these states, and mark all sequences as unused."""
-    # DISCARD SEQUENCES at the end makes `read_sequences` see only the values that are drawn afterwards.
-    return script_of([*_set_sequences(sequences, states), Command("DISCARD SEQUENCES")])
-
-
-def _set_sequences(sequences: list[TableDef], states: list[SequenceState]) -> list[Command]:
-    commands = []
-    for sequence, state in zip(sequences, states, strict=True):
-        definition = definition_of(sequence)
-        # A stored value may be out of range, because version 0.3.0 did not check it against new limits.
-        clamped = min(max(state.last_value, definition.min_value), definition.max_value)
-        values = sequence.sql_name, str(clamped), str(state.is_called)
-        commands.append(Command("SELECT pg_catalog.setval($1, $2, $3)", values))
-    return commands
-
-
-def read_sequences(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
-    """Returns the state of each sequence. None stands for one that is marked as called, and has given out no value
-    since its `set_sequences_sql`.
-    """
-    (result,) = database.connection.fetch([_sequences_query(sequences)])
-    return [SequenceState(int(last), is_called == b"t") if last else None for last, is_called in cells(result)]
-
-
-def _sequences_query(sequences: list[TableDef]) -> Command:
-    state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
-    state += " FROM pg_get_sequence_data({0})"
-    return Command(" UNION ALL ".join(state.format(quote_literal(sequence.sql_name)) for sequence in sequences))

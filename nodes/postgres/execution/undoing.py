@@ -17,7 +17,8 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.execution.evaluation import GatherResult, as_changes, encoded_steps
+from nodes.postgres.execution.deltas import as_changes
+from nodes.postgres.execution.evaluation import GatherResult, encoded_steps
 from nodes.postgres.execution.restoring import is_computed, with_plain_keys
 from nodes.postgres.loader import FetchedRow
 from nodes.postgres.worker import with_database

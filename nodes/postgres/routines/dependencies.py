@@ -14,7 +14,8 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.client.connection import FIRST_USER_ID, Result
 from nodes.postgres.client.sandbox import relations_in
-from nodes.postgres.execution.evaluation import EvaluateGathered, as_changes
+from nodes.postgres.execution.deltas import as_changes
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.planning import time_input
 from nodes.postgres.planning.analysis import refuse_physical
 from nodes.postgres.planning.creation import refuse_other_sessions

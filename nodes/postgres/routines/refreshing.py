@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import Result, cells
-from nodes.postgres.execution.evaluation import as_changes
+from nodes.postgres.execution.deltas import as_changes
 from nodes.sql.gather.changes import Deltas
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable

@@ -16,8 +16,9 @@ from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import Result, missing_function
 from nodes.postgres.client.sandbox import Sandbox, relations_in
-from nodes.postgres.execution.evaluation import Evaluation, GatherResult, read_sequences
+from nodes.postgres.execution.evaluation import Evaluation, GatherResult
 from nodes.postgres.execution.external import ExternalEvaluation
+from nodes.postgres.execution.sequences import read_sequences
 from nodes.postgres.planning.permission_checks import acting_roles
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.dependencies import Dependencies

@@ -264,19 +264,6 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
         )
 
 
-class SameRows(msgspec.Struct, array_like=True, tag="same"):
-    """Computes whether two reads have found the same rows with the same values."""
-
-    result_type: ClassVar[Any] = bool
-
-    table: TableDef
-    first: PackedRows
-    second: PackedRows
-
-    def run(self, _: object = None) -> bool:
-        return rows.pack(rows.unpack(self.table, self.first)) == rows.pack(rows.unpack(self.table, self.second))
-
-
 class NewRows(msgspec.Struct, array_like=True, tag="new"):
     """Computes whether any of the `read_rows` is not among the `known` ones, or has other values there."""
 
@@ -291,7 +278,8 @@ class NewRows(msgspec.Struct, array_like=True, tag="new"):
         return rows.cost(2 * self.known + self.read_rows)
 
     def run(self, _: object = None) -> bool:
-        return not SameRows(self.table, self.known, self.known + self.read_rows).run()
+        together = rows.unpack(self.table, self.known + self.read_rows)
+        return rows.pack(together) != rows.pack(rows.unpack(self.table, self.known))
 
 
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
