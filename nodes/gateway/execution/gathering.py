@@ -31,7 +31,7 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues
 from nodes.sql.text import identifiers_in
-from txstore.errors import BadRequest, StoreError, TooLarge
+from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.effects import compacted
 
 PAGE_ROWS = 500  # on each shard, for a write that runs page by page
@@ -120,7 +120,7 @@ class Gathering:
                 if first_rows is not None:
                     first_rows.limit *= retry.growth
                 continue
-            except BadRequest:
+            except BadRequest, ConstraintViolation:
                 if top_n is None or first_rows is None or not (top_n.is_shared and scans[top_n.scan].is_truncated):
                     raise
                 first_rows.grow(None, False)  # the cause may be another scan's row, whose partners are missing

@@ -57,6 +57,8 @@ WHOLE = [
     f"SELECT id FROM tickets AS t WHERE NOT EXISTS ({CHILDREN.format('')} AND c.id <> t.id) ORDER BY id LIMIT 2",
     """SELECT t.id FROM tickets AS t LEFT JOIN tickets AS p ON p.id = t.parent
         WHERE 1 / coalesce(p.id, t.id % 2) = 0 ORDER BY t.id DESC LIMIT 3""",
+    """SELECT t.id, CASE WHEN t.parent > 0 THEN p.id::present END FROM tickets AS t
+        LEFT JOIN tickets AS p ON p.id = t.parent ORDER BY t.due, t.id LIMIT 5""",
 ]
 # Each has the most rows that it may read. A team has 334 tickets, and an owner 5.
 AGGREGATES = {
@@ -77,6 +79,7 @@ AGGREGATES = {
 def databases(nodes):
     tracker.create(pair := nodes("event loop"))
     pair.run("CREATE TABLE archive (id INT PRIMARY KEY, ticket INT UNIQUE)")
+    pair.run("CREATE DOMAIN present AS INT NOT NULL")
     with pair.ours.sql_server().connect() as session:
         session.execute("ANALYZE archive")
     return pair
