@@ -397,7 +397,7 @@ class LocalCluster:
                 operator.cancel(each.id)
             drop_everything(operator)
             # The next file's roles get the same ids, and would inherit the grants on the schema public.
-            if roles := operator.execute(_ROLE_NAMES).rows[0][0]:
+            if operator.roles_version().version and (roles := operator.execute(_ROLE_NAMES).rows[0][0]):
                 operator.execute(f"DROP OWNED BY {roles}")
             operator.execute("DROP TABLE IF EXISTS txstore_system_state")
             operator.execute("DROP TABLE IF EXISTS txstore_system_log")

@@ -110,9 +110,14 @@ class _TemplateMaker:
             for candidate in finder.candidates
             if candidate.element < 0 or not self._whole.is_long(candidate.literal)
         ]
-        if typed.runs_code and typed.plan.kind not in _WRITES:  # a function may take a string for an object's name
-            return [candidate for candidate in candidates if "'" not in self._split.literals[candidate.literal]]
-        return candidates
+        if not typed.runs_code or typed.plan.kind in _WRITES:
+            return candidates
+        # A function may take a string for an object's name, and filtering.py must see a LIMIT of 1.
+        return [
+            candidate
+            for candidate in candidates
+            if candidate.risk == Risk.NONE and "'" not in self._split.literals[candidate.literal]
+        ]
 
     def _is_good(self, plan: Plan, risk: Risk) -> bool:
         """Returns whether a template may stand for the own plan (rule 3). `risk` is the highest of its candidates."""
