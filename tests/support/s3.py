@@ -60,7 +60,9 @@ def new_bucket() -> str:
         with suppress(BotoCoreError, ClientError):
             if bucket not in [each["Name"] for each in client.list_buckets()["Buckets"]]:
                 client.create_bucket(Bucket=bucket)
-            return bool(client.put_object(Bucket=bucket, Key="other", Body=b"x"))
+            # A new server takes one write, and holds the next for longer than our timeout. If the store gave that one
+            # up and repeated it, the first attempt could arrive after the file's deletion.
+            return all(client.put_object(Bucket=bucket, Key="other", Body=b"x") for _ in range(2))
         return False
 
     eventually(is_writable, "SeaweedFS")
