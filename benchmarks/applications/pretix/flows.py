@@ -380,18 +380,17 @@ def export_vouchers(tour: Tour):
 
 @flow
 def periodic_tasks(tour: Tour):
-    """Runs all of the scheduler's tasks, of which one finds two overdue orders."""
+    """Runs all of the scheduler's tasks, of which one finds an overdue order. It would take several in any order."""
     with tour.untimed(), scopes_disabled(), transaction.atomic():
-        overdue = tour.rng.sample(list(orders.filter(status=Order.STATUS_EXPIRED)), 2)
-        for order in overdue:
-            order.status = Order.STATUS_PENDING
-            order.expires = now() - timedelta(days=30)
-            order.save(update_fields=["status", "expires"])
-            order.create_transactions()
+        order = tour.rng.choice(list(orders.filter(status=Order.STATUS_EXPIRED)))
+        order.status = Order.STATUS_PENDING
+        order.expires = now() - timedelta(days=30)
+        order.save(update_fields=["status", "expires"])
+        order.create_transactions()
     errors = StringIO()
     call_command("runperiodic", stdout=errors)
     assert not errors.getvalue(), errors.getvalue()
     with tour.untimed(), scopes_disabled():
-        statuses = list(orders.filter(pk__in=[order.pk for order in overdue]).values_list("code", "status"))
-    assert {status for _, status in statuses} == {Order.STATUS_EXPIRED}
-    return statuses
+        order.refresh_from_db()
+    assert order.status == Order.STATUS_EXPIRED
+    return order.code

@@ -26,8 +26,17 @@ _EDITED, _MODERATED, _SCHEDULED, _UNPUBLISHED, _DELETED = (
 _READ = _ARTICLES[: -5 * MAX_TOURS]
 
 
+_USER_CHOICES = re.compile(r'(<div>\s*<label for="id_(edited_by|owner)_\d+">.*?</label>\s*</div>)+', re.S)
+_USER_CHOICE = re.compile(r'value="\d+"|(?<=>)[^<>]+(?=</label>)')
+_COMMENTS = re.compile(r'(?<=<script id="comments-data" type="application/json">).*?(?=</script>)')
+
+
 def normalize(text: str) -> str:
-    """Masks the age of a change, and the name that the site's history takes from an unordered set of models."""
+    """Masks the age of a change, and the name that the site's history takes from an unordered set of models. It sorts
+    the users of a filter and the authors of comments, which Wagtail reads without ORDER BY.
+    """
+    text = _USER_CHOICES.sub(lambda choices: " ".join(sorted(_USER_CHOICE.findall(choices[0]))), text)
+    text = _COMMENTS.sub(lambda comments: json.dumps(json.loads(comments[0]), sort_keys=True), text)
     text = re.sub(r"(page|model) log entries", "log entries", text)
     return re.sub(r"(?i)just now|\d+\sminutes? ago", "lately", text)
 
