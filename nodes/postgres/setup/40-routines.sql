@@ -117,7 +117,9 @@ CREATE FUNCTION pg_catalog.txstore_refresh(view regclass, is_concurrent bool) RE
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE statement text := format('REFRESH MATERIALIZED VIEW %s WITH DATA', view); relation record; BEGIN
     SELECT relname, relkind, relowner INTO relation FROM pg_class WHERE oid = view;
-    IF NOT has_table_privilege(view, 'MAINTAIN') THEN
+    IF txstore_real_current_setting('debug_print_parse') <> 'on' THEN  -- nobody would watch the view's functions
+        RAISE feature_not_supported USING MESSAGE = 'txstore_refresh outside a trigger: use REFRESH MATERIALIZED VIEW';
+    ELSIF NOT has_table_privilege(view, 'MAINTAIN') THEN
         RAISE insufficient_privilege USING MESSAGE = format('permission denied for materialized view %s', relation.relname);
     ELSIF relation.relkind <> 'm' THEN
         RAISE feature_not_supported USING MESSAGE = format('"%s" is not a materialized view', relation.relname);

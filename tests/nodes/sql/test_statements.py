@@ -192,7 +192,14 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     built_in = ["array_sample", "array_shuffle", "gen_random_uuid", "uuidv4", "uuidv7"]
     reviewed = {"cluster_rows", "lock_table", "number_planning", *random, *[f"real_{name}" for name in built_in]}
     reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
+    reviewed |= {"refresh"}  # it works only while the sandbox watches
     assert {name.removeprefix("txstore_") for (name,) in store.execute(volatile).rows} == reviewed
+
+
+def test_a_plain_statement_cannot_refresh_a_view_past_the_sandbox(store):
+    store.execute("CREATE MATERIALIZED VIEW numbers AS SELECT 1 AS n")
+    with pytest.raises(NotSupported, match="outside a trigger"):
+        store.execute("SELECT txstore_refresh('numbers', false)")
 
 
 @pytest.mark.parametrize(
