@@ -36,7 +36,7 @@ help:
 	@echo "make docs        serve the documentation, with search"
 	@echo "make check       check style, types, layers and the docs"
 	@echo "make test        run make check, and tests of every feature (ARGS=\"tests/nodes/core -x\")"
-	@echo "make test-e2e    run the other short tests with real processes"
+	@echo "make test-e2e    run the other short tests, most with real processes"
 	@echo "make test-long   run load, long fault runs and mutants; needs root and over two hours"
 	@echo "make fuzz        search for bugs with fresh seeds (MINUTES=10)"
 	@echo "make bench       run the benchmarks beside PostgreSQL (ARGS=\"--only shop\")"
@@ -87,10 +87,10 @@ $(DOCS_VENV)/installed: docs/requirements.txt | venv
 # Collecting the tests caches their bytecode on the core that mypy leaves idle. Otherwise each worker would compile them.
 test: test-tools
 	$(PYTEST) --collect-only $(ARGS) >/dev/null 2>&1 & $(MAKE) --no-print-directory check; checked=$$?; wait; exit $$checked
-	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "(smoke or not e2e) and not (long or system)" $(ARGS)
+	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "(smoke or not e2e) and not (slow or long or system)" $(ARGS)
 
 test-e2e: test-tools
-	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "e2e and not (smoke or long or system)" $(ARGS)
+	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "(slow or e2e) and not (smoke or long or system)" $(ARGS)
 
 # The report also comes if tests fail, as those may that count calls or memory.
 coverage: test-tools

@@ -15,6 +15,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 
 def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:
     simulation = Simulation(7, "calm")

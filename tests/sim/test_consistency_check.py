@@ -16,6 +16,8 @@ from tests.sim.env.timeline import SECOND
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
 
+pytestmark = pytest.mark.slow
+
 CODE = ids.group_code("s1")
 PERIOD = INTERVAL_TICKS * SECOND // 20
 

@@ -17,6 +17,8 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import as_received
 from txstore.protocol.requests import StatementContext
 
+pytestmark = pytest.mark.slow
+
 OLD = StatementContext(database="old")
 SCHEMA = (
     "CREATE TABLE other (id int PRIMARY KEY)",

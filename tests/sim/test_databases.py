@@ -32,6 +32,8 @@ from tests.sim.workloads.operations import as_received
 from txstore.protocol import ids
 from txstore.protocol.requests import StatementContext
 
+pytestmark = pytest.mark.slow
+
 TENANT = StatementContext(search_path=("tenant", "public"))
 SHOP = StatementContext(database="shop")
 TABLE = "CREATE TABLE t (id int PRIMARY KEY, v text, u int UNIQUE)"

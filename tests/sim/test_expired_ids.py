@@ -25,6 +25,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply, Request, Statement
 
+pytestmark = pytest.mark.slow
+
 JUMP_MS = 15_000
 SHORT_RETENTION = Constants(txn_age_max_ms=10_000, outcomes_kept_ms=10_000, watermark_every_ms=300)
 

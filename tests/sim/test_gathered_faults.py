@@ -21,6 +21,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 SHORT_HISTORY = Constants(history_kept_ms=1_000, watermark_every_ms=300)
 
 

@@ -44,6 +44,8 @@ from tests.sim.workloads.operations import ACCOUNTS, Operation, Steps, as_receiv
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 PROFILES = ("mixed", "laggard", "network", "crash", "partition", "members", "turnover", "disk", "clocks", "shop")
 COPIES = 40
 SKIPPED = 1_000

@@ -26,6 +26,8 @@ from tests.support.tiers import long
 from txstore.errors import StoreError
 from txstore.protocol.messages import TxnOp
 
+pytestmark = pytest.mark.slow
+
 PROFILES = ("calm", "crash", "turnover", "partition", "mixed", "disk", "laggard", "network")
 
 

@@ -10,6 +10,8 @@ import pytest
 from tests.sim.mutants import SCRIPTED, SIMULATED, recorded_seeds, run_script, search
 from tests.support.mutants import MUTANTS, mutated_files
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_mutant_still_applies(name: str) -> None:

@@ -19,6 +19,8 @@ from tests.sim.sql_sessions import SimServer, SimSession
 from tests.sim.workloads import own_writes
 from tests.support.tiers import long
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def new_session() -> Iterator[SimSession]:

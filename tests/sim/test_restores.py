@@ -24,6 +24,8 @@ from txstore.protocol.namespaces import DATABASE_PREFIX
 from txstore.protocol.requests import DEFAULT_CONTEXT, Isolation, Request, Statement, StatementContext
 from txstore.protocol.roles import system_statement
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_MS = 30_000
 CREATE = "CREATE TABLE {} (id int PRIMARY KEY, code int UNIQUE)"
 ROWS = [[id] for id in range(1, 9)]  # these lie on both shards

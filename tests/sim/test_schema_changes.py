@@ -24,6 +24,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 TABLES = (
     "CREATE TABLE p (id INT PRIMARY KEY)",
     "CREATE TABLE t (id INT PRIMARY KEY, a INT, b INT)",

@@ -30,6 +30,8 @@ from txstore.protocol import ids
 from txstore.protocol.requests import Request, Statement, TxnState
 from txstore.protocol.roles import STATE_TABLE
 
+pytestmark = pytest.mark.slow
+
 SHARDS = 4
 
 

@@ -27,6 +27,8 @@ from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 from txstore.errors import SnapshotTooOld
 from txstore.protocol import relay
 
+pytestmark = pytest.mark.slow
+
 SETUP = (
     roles_sql(),
     "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE, n int)",

@@ -27,12 +27,8 @@ FOLDERS_OF_WORKERS = (
         "tests/e2e/hosts/",
         "tests/e2e/transactions/",
         "tests/monitoring/",
-        "tests/nodes/network/",
         "tests/nodes/postgres/",
-        "tests/nodes/storage/",
         "tests/nodes/workers/",
-        "tests/releases/",
-        "tests/txstore/",
     ),
     (
         "tests/nodes/sql/",

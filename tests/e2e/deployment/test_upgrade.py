@@ -149,8 +149,7 @@ def can_read(release: str, data: Path) -> bool:
     return tags <= recorded_formats(release)["stored"][0].keys()
 
 
-@pytest.mark.smoke
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", [*RELEASES[:-1], pytest.param(RELEASES[-1], marks=pytest.mark.smoke)])
 def test_a_cluster_that_was_killed_under_load_opens_in_place_and_cannot_go_back(tmp_path: Path, release: str) -> None:
     unpack(release, tmp_path)
     transfers = json.loads((tmp_path / "transfers.json").read_text())

@@ -16,8 +16,6 @@ from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import TxnOutcome, Unavailable
 
-pytestmark = pytest.mark.smoke
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:

@@ -22,9 +22,6 @@ from txstore.errors import BadRequest
 from txstore.protocol import ids
 from txstore.protocol.requests import Request, Statement
 
-pytestmark = pytest.mark.smoke
-
-
 ROWS = [[1, 100, "one"], [2, 200, "two"], [3, 300, None]]
 DELETE = {"sql": "DELETE FROM kept"}
 MIB = 1 << 20

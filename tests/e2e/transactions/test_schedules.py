@@ -35,9 +35,6 @@ from tests.support.tiers import long
 from tests.support.web import WebServer
 from txstore.client import Cluster
 
-pytestmark = pytest.mark.smoke
-
-
 KEYS = {f"{{{number}}}": number for number in range(1, 5)}
 
 

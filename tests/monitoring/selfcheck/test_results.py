@@ -24,7 +24,7 @@ from tests.monitoring.selfcheck.broken_store import BrokenStore
 from txstore.client import Cluster
 from txstore.errors import Unavailable
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.django_db, pytest.mark.slow]
 SHORT = SelfCheckOptions(1.0, 2, ("causal-reverse", "bank"))
 
 

@@ -31,6 +31,8 @@ from txstore.config.authority import Subject
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.handshake import TemporaryRefusal
 
+pytestmark = pytest.mark.slow
+
 LOW_LIMITS = replace(FAST_RETRY, unauthenticated=3, clients=2)
 
 

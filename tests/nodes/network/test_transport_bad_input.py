@@ -30,6 +30,8 @@ from txstore.config.authority import SERVER, Subject
 from txstore.protocol.credentials import CredentialRole
 from txstore.protocol.frames import MAX_CLIENT_BYTES, encode_frame
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("number", "changes", "reason"),

@@ -15,6 +15,8 @@ from tests.support.waiting import TIMEOUT_MS
 from txstore.protocol.requests import Request, Statement
 from txstore.protocol.versions import SavedRows
 
+pytestmark = pytest.mark.slow
+
 LONG, HUGE = (random.Random(1).randbytes(size).hex() for size in (1_500, 10_000))  # they cannot be compressed
 DEFAULTS = {
     "box": "(1,1),(0,0)", "box[]": "{(1,1),(0,0);(2,2),(0,0)}", "int[]": "[0:1]={1,NULL}", "text": "NULL",

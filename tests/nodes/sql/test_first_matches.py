@@ -6,6 +6,8 @@ import pytest
 
 from tests.nodes.sql import tracker
 
+pytestmark = pytest.mark.slow
+
 FEW = 150
 SHARDS = 6
 OF_TEAM = "FROM tickets AS t WHERE t.team = m.id"

@@ -7,6 +7,8 @@ import pytest
 from tests.nodes.sql.differential import difference
 from tests.support.tiers import long
 
+pytestmark = pytest.mark.slow
+
 # Each case has the types of the parent and the child, a parent's value, an equal one, and a different one.
 CASES = [
     ("char(3)", "char(5)", "DE", "DE ", " DE"),

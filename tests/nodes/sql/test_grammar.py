@@ -10,6 +10,8 @@ from txstore.errors import BadRequest
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import tokenize
 
+pytestmark = pytest.mark.slow
+
 
 def ddl(tag: str, **facts: bool) -> Syntax:
     return Syntax(CommandKind.DDL, tag, is_supported_ddl=True, **facts)

@@ -148,6 +148,7 @@ def uses_tokens(store: StoreClient, sql: str, params: Any = ()) -> bool:
 
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", [0, *map(long, range(1, 6))])
+@pytest.mark.slow
 def test_random_searches_and_writes_give_the_answers_of_postgres(
     databases: DatabasePair, seed: int, offset: int
 ) -> None:

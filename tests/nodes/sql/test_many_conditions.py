@@ -13,6 +13,8 @@ from tests.nodes.sql.differential import difference, store
 from tests.support.tiers import long
 from txstore.errors import TooLarge
 
+pytestmark = pytest.mark.slow
+
 
 def nested(levels: int, width: int) -> str:
     """Returns what Q objects give if they are combined with & and | in turn."""

@@ -18,6 +18,8 @@ from tests.nodes.sql.fuzz.storage import CYCLE, StorageRound
 from tests.nodes.sql.fuzz.values import TYPES
 from tests.support.tiers import long
 
+pytestmark = pytest.mark.slow
+
 FASTEST_ROUND = 9  # of the first ten seeds
 
 

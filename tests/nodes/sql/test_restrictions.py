@@ -6,6 +6,8 @@ import pytest
 
 from tests.nodes.sql import tracker
 
+pytestmark = pytest.mark.slow
+
 FEW = 100
 MINE = "SELECT id FROM tickets AS t WHERE owner = 5 AND"
 RANKED = "SELECT *, rank() OVER (PARTITION BY {} ORDER BY id) AS place FROM notes"

@@ -17,6 +17,8 @@ from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest
 
+pytestmark = pytest.mark.slow
+
 # These use no sequence. One skips values when its shard splits, or when a statement runs again.
 NAMES = ("collations", "conflicts", "exclusion", "gathering", "materialized", "set_constraints", "writes")
 # Each maps a number `n` to a value of a key.

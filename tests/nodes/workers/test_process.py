@@ -27,6 +27,8 @@ from txstore.errors import StoreError, TooLarge
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder
 from txstore.protocol.requests import Result, Value
 
+pytestmark = pytest.mark.slow
+
 WORKER = """import socket, sys
 from nodes.workers import process
 process.MAX_SQLITE_BYTES = int(sys.argv[1])

@@ -12,9 +12,6 @@ import pytest
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long, sampled
 
-pytestmark = pytest.mark.smoke
-
-
 ZONES = ["'Europe/Berlin'", "'america/st_johns'", "'Australia/Lord_Howe'", "-3.5", "2", "'GMT+02:00'", "'UTC'"]
 # Berlin's clocks skip the second of these times, and repeat the fourth.
 TIMES = [
@@ -149,6 +146,7 @@ def test_what_cannot_follow_a_style_is_refused(connection: psycopg.Connection[An
     assert connection.execute("SELECT id FROM jobs WHERE day = '4/3/2024' FOR UPDATE SKIP LOCKED").fetchall() == [(1,)]
 
 
+@pytest.mark.smoke
 def test_the_shards_compute_with_the_zone_themselves(server: SqlServer) -> None:
     with server.connect(options="-c timezone=Asia/Tokyo") as connection:
         connection.execute(CREATE.replace("zoned", "pushed"))
