@@ -108,7 +108,7 @@ class Generator:
             *[("words @@ ?::tsquery", self.tsquery)] * 4,
             (f"{indexed_text} @@ websearch_to_tsquery(?)", lambda: " ".join(self.some([*WORDS, "or", "-cat", '"']))),
             (f"phraseto_tsquery('english', ?) @@ {indexed_text}", self.title),
-            (f"{indexed_text} @@ to_tsquery('simple', quote_literal(left(?, 3)) || ':*')", word),
+            (f"{indexed_text} @@ to_tsquery('simple', ltrim(quote_literal(left(?, 3)), 'E') || ':*')", word),
             ("to_tsvector('simple', coalesce(title, '') || ' x') @@ plainto_tsquery('simple', ?)", word),
             *[(f"title {operator} ?", self.pattern) for operator in ("LIKE", "ILIKE", "LIKE", "ILIKE", "NOT LIKE")],
             ("title LIKE ? ESCAPE 'z'", lambda: f"%{word()}z%%"),
@@ -242,7 +242,9 @@ def test_a_search_reads_only_about_the_rows_that_match(filled: StoreClient) -> N
     assert filled.execute("SELECT count(*) FROM docs WHERE tags @> '{all}'").rows == [[2000]]
 
 
-def test_the_gateway_maintains_an_index_of_plain_columns_itself(databases: DatabasePair) -> None:
+def test_the_gateway_maintains_an_index_of_plain_columns_itself(nodes: Callable[[str], DatabasePair]) -> None:
+    databases = nodes("event loop")  # the other node may read no rows in its event loop
+    databases.clear()
     databases.run("CREATE TABLE notes (id INT PRIMARY KEY, n INT UNIQUE, tags TEXT[], data JSONB, words TSVECTOR)")
     databases.run("CREATE INDEX ON notes USING gin (tags, data, words)")
     databases.run("INSERT INTO notes (id) SELECT generate_series(10, 200)")

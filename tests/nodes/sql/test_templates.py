@@ -142,7 +142,7 @@ CASES = [
     ("SELECT coalesce(day, @::date), greatest(day, @) FROM t WHERE id = 1", "'2024-01-02'|'1999-12-31'", "'x'"),
     ("SELECT id, @::timestamptz AS sent, 1 AS a FROM t WHERE id = 1", "'2024-01-02'|'1999-12-31 01:02+03'", "'x'"),
     ("SELECT id FROM t WHERE id IN (SELECT id FROM t ORDER BY id LIMIT @ OFFSET @) ORDER BY 1", "1|2|0", "-1"),
-    ("SELECT id FROM t JOIN (VALUES (@), (@ + 1)) AS v (id) USING (id) ORDER BY 1", "1|2", "2147483647"),
+    ("SELECT id FROM t JOIN (VALUES (@), (1@)) AS v (id) USING (id) ORDER BY 1", "1|2", "2147483647"),
     ("SELECT id FROM t WHERE id = ANY(@::bigint[]) ORDER BY 1", "'{1,2}'|'{3}'|'{}'|'{4,NULL}'", "'{{1},{2}}'|'{x}'"),
     ("SELECT id FROM t WHERE NOT id = ANY(@::int[]) AND id < 9 ORDER BY 1", "'{1,2}'|'{}'|'{4,NULL}'", ""),
     ("SELECT id FROM t WHERE (a, id) > (@, @) AND id < 9 ORDER BY 1", "1|2", ""),
@@ -165,6 +165,7 @@ CASES = [
     ("SELECT $$ = @ $$, /* ' */ id FROM t WHERE id = @ /* ' */", "1", "2"),
     ("UPDATE t SET j = jsonb_set(j, '{n}', to_jsonb(@::int)) WHERE id = 9 RETURNING j", "1|2", "2147483648"),
     ("SELECT to_char(n, @), format(@, s) FROM t WHERE id = 3", "'9.9'|'%s!'|''", "'%x'|'9.9.9'"),
+    ("SELECT id FROM t JOIN (VALUES (@ + 1), (0)) AS v (id) USING (id)", "1", "2|2147483647"),  # the sum finds the row
     ("SELECT id, job_count(id) FROM t WHERE id IN (@, 3) AND a < @ ORDER BY 1", "1|2|99", "-1"),
 ]
 
