@@ -644,6 +644,9 @@ class Plan(msgspec.Struct, array_like=True):
     wanted_indexes: tuple[WantedIndex, ...] = ()
     generic_text: str = ""  # for pg_stat_statements
     namespace: str = UNKNOWN_NAMESPACE  # identifies its database in the statistics, whatever name that gets later
+    is_carried_out: bool = (
+        False  # it `is_explained` with ANALYZE, and so keeps the writes, locks and effects it may have
+    )
 
 
 # -- bound statements
@@ -766,6 +769,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     labels: PlanLabels = PlanLabels()
     caller: Caller = Caller()
     outcome: RunOutcome = msgspec.field(default_factory=RunOutcome)
+    is_carried_out: bool = False  # see `Plan`
 
     def have_shards_check_grants(self) -> None:
         """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""
@@ -780,6 +784,11 @@ class BoundStatement(msgspec.Struct, array_like=True):
         explained.
         """
         return bool(self.fragments) and self.gathered is None and not self.is_explained
+
+    @property
+    def is_dry_run(self) -> bool:
+        """Returns whether it is an EXPLAIN that must change nothing."""
+        return self.is_explained and not self.is_carried_out
 
     @property
     def entry_ids(self) -> list[int]:

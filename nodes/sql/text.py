@@ -19,13 +19,15 @@ from nodes.grammar import Syntax, by_keywords, syntax_of
 from nodes.sql.plan import ExplainFormat
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.classifier import command_name
+from txstore.protocol import classifier
+from txstore.protocol.classifier import command_name, explain_length
 from txstore.protocol.lexer import LONG_STRING, MAX_REMEMBERED, Token, name, statement_ends, tokenize
 from txstore.protocol.limits import MAX_PARAMETERS
 from txstore.protocol.quoting import escape_name
 from txstore.protocol.requests import Params
 
 MAX_LENGTH = 1_000_000
+_MAX_EXPLAIN_TOKENS = 50  # of the options
 CODE_DEPTH = 2  # a body is a string, and dynamic SQL is a string in that
 _WORD = re.compile(r"[\w$\x80-\U0010ffff]++")
 _QUOTED_NAME = re.compile(r'"((?:[^"]|"")++)"?')
@@ -117,7 +119,7 @@ def read(sql: str, style: ParameterStyle) -> StatementText:
     if len(sql) > MAX_LENGTH:
         raise TooLarge(f"a statement has over {MAX_LENGTH} characters: send many rows in several statements")
     tokens = _one_statement(tokenize(check_text(sql)))
-    explain_tokens = _explain_length(tokens)
+    explain_tokens = explain_length([token.text for token in tokens[:_MAX_EXPLAIN_TOKENS]])
     edits = [(Token("", 0, tokens[explain_tokens].start), "")] if explain_tokens else []
     tokens = tokens[explain_tokens:]
     if [token.text for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
@@ -270,8 +272,8 @@ def with_conflict_target(sql: str, target: str) -> str:
 
 def explain_format(sql: str) -> ExplainFormat:
     """Returns the FORMAT of an EXPLAIN. Raises BadRequest."""
-    tokens = tokenize(sql)
-    options = [token.text.strip("'\"") for token in tokens[: _explain_length(tokens)]]
+    words = [token.text for token in tokenize(sql)]
+    options = [word.strip("'\"") for word in words[: explain_length(words)]]
     format_name = dict(pairwise(options)).get("format", ExplainFormat.TEXT)
     if format_name not in list(ExplainFormat):
         raise BadRequest(f'unrecognized value for EXPLAIN option "format": "{format_name:.80}"', sqlstate="22023")
@@ -279,10 +281,8 @@ def explain_format(sql: str) -> ExplainFormat:
 
 
 def asks_to_analyze(sql: str) -> bool:
-    """Returns whether an EXPLAIN has the option ANALYZE."""
-    tokens = tokenize(sql)
-    options = " ".join([token.text for token in tokens[: _explain_length(tokens)]])
-    return re.search(r"analy[sz]e(?! '?(false|off|0))", options) is not None
+    """Returns whether an EXPLAIN has the option ANALYZE. Raises BadRequest."""
+    return classifier.asks_to_analyze([token.text for token in tokenize(sql)])
 
 
 def _one_statement(tokens: list[Token]) -> list[Token]:
@@ -296,18 +296,6 @@ def _one_statement(tokens: list[Token]) -> list[Token]:
             raise _not_supported(command)  # its body may have several statements
         raise NotSupported("several statements in one text: send them as a list")
     return tokens
-
-
-def _explain_length(tokens: list[Token]) -> int:
-    """Returns how many tokens belong to EXPLAIN and its options."""
-    lexemes = [token.text for token in tokens[:50]]
-    if lexemes[0] != "explain" or len(lexemes) < 3:
-        return 0
-    has_option_list = lexemes[1] == "(" and ")" in lexemes and lexemes[2] not in ("select", "with")
-    length = lexemes.index(")") + 1 if has_option_list else 1
-    while length < len(lexemes) and lexemes[length] in ("analyze", "analyse", "verbose"):
-        length += 1
-    return min(length, len(tokens) - 1)
 
 
 def _syntax(sql: str, tokens: list[Token], style: ParameterStyle) -> Syntax:

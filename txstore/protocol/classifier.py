@@ -11,6 +11,7 @@ from enum import StrEnum
 from functools import lru_cache
 from itertools import accumulate, dropwhile, islice, takewhile
 
+from txstore.errors import BadRequest
 from txstore.protocol.lexer import scan
 
 
@@ -71,6 +72,35 @@ def command_name(tokens: list[str]) -> str:
         return f"ALTER TYPE … {match[1].upper()}"
     match = _COMMAND.match(head)
     return match[0][:60].upper() if match else ""
+
+
+def explain_length(words: list[str]) -> int:
+    """Returns how many of a statement's tokens belong to EXPLAIN and its options."""
+    if words[0] != "explain" or len(words) < 3:
+        return 0
+    has_option_list = words[1] == "(" and ")" in words and words[2] not in ("select", "with")
+    length = words.index(")") + 1 if has_option_list else 1
+    while length < len(words) and words[length] in ("analyze", "analyse", "verbose"):
+        length += 1
+    return min(length, len(words) - 1)
+
+
+def asks_to_analyze(words: list[str]) -> bool:
+    """Returns whether a statement is an EXPLAIN with the option ANALYZE. That option makes a write take effect, so this
+    raises BadRequest unless its value is clear.
+    """
+    options = words[1 : explain_length(words)]
+    if options[:1] != ["("]:
+        return "analyze" in options or "analyse" in options
+    analyzes = False
+    for option in " ".join(options[1:-1]).split(" , "):
+        name, _, value = option.partition(" ")
+        if name in ("analyze", "analyse", '"analyze"'):
+            value = value.strip("'\"").lower()
+            if value not in ("", "true", "on", "1", "false", "off", "0"):
+                raise BadRequest("analyze requires a Boolean value", sqlstate="42601")
+            analyzes = value not in ("false", "off", "0")
+    return analyzes
 
 
 def is_dml(sql: str) -> bool:

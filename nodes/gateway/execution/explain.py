@@ -2,7 +2,8 @@
 
 Even without ANALYZE, EXPLAIN runs a plain SELECT, in the same way as the statement itself would run. A write changes
 nothing: it only searches its rows, or PostgreSQL evaluates it and the changes are dropped. An INSERT or a FOR UPDATE
-that the shards would run is only described.
+that the shards would run is only described. With ANALYZE, a statement that may write, lock or have effects runs once
+as itself, and only its result is replaced (`carried_out`).
 
 The formats other than TEXT have PostgreSQL's shape. Their top node is a custom scan with the lines as its `Steps`, and
 with PostgreSQL's plan below it. Tools take its `Plan Rows` for the size of the result, so that is the true number.
@@ -20,7 +21,7 @@ from typing import Any
 import msgspec
 
 from nodes.gateway.execution import isolation
-from nodes.gateway.execution.read_log import LoggedRead, key_path
+from nodes.gateway.execution.read_log import LoggedRead, ReadLog, key_path
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, decoded
@@ -40,7 +41,8 @@ from nodes.sql.row_counts import counted_rows, counting_fragment, search_of_writ
 from nodes.sql.schema import TableDef
 from nodes.sql.values import types
 from txstore.errors import BadRequest, SnapshotTooOld
-from txstore.protocol.requests import Isolation, Result, Statement
+from txstore.protocol.requests import Isolation, Result, Results, Statement
+from txstore.protocol.roles import ADMIN
 from txstore.protocol.workload import EvaluatedBy
 
 MAX_LINES = 500  # of the reads of a gathered statement
@@ -69,7 +71,7 @@ def adapt_to_isolation(statement: Statement, bound: BoundStatement) -> bool:
     EXPLAIN counts as a plain read. But below SERIALIZABLE, a statement that locks rows first searches a snapshot
     (isolation.py), which neither a pushdown nor the inline plan of a SELECT can do.
     """
-    if not bound.is_explained or statement.isolation is Isolation.SERIALIZABLE:
+    if not bound.is_dry_run or statement.isolation is Isolation.SERIALIZABLE:
         return False
     if (gathered := bound.gathered) is not None:
         locks_rows = any(scan.has_row_mark for scan in gathered.plan.scans)
@@ -152,6 +154,48 @@ async def direct(
     if bound.merge.sql:
         lines.append(f"The gateway merges their rows: {_short(bound.merge.sql)}")
     return _result(bound, explanation)
+
+
+async def carried_out(
+    reads: ShardReads, bound: BoundStatement, run: Callable[[BoundStatement], Awaitable[Results]]
+) -> Result:
+    """Lets `run` carry out the statement through `reads`, as if it had no EXPLAIN, and then explains that run.
+
+    No second run may follow its writes. So PostgreSQL's own plan is missing, and the shards only estimate the rows that
+    they have looked at.
+    """
+    reads.log = ReadLog()
+    plain = msgspec.structs.replace(bound, is_explained=False, is_carried_out=False, from_json=False)
+    begun_us = reads.statements.clock_us()
+    (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(await run(plain)), type=list[Result])
+    time_ms = (reads.statements.clock_us() - begun_us) / 1000
+    row_count = bound.outcome.row_count
+    explanation = _Explanation(bound.outcome.evaluator, [], None, row_count, time_ms)
+    lines = explanation.lines
+    command = bound.kind.upper()
+    if bound.gathered is None or explanation.evaluator == EvaluatedBy.SHARDS:
+        explanation.evaluator = EvaluatedBy.SHARDS
+        lines.append(f"The shards run the {command}")
+        lines += [f"  s{shard}: {_short(fragment.sql)}" for shard, fragment in sorted(bound.fragments.items())]
+    else:
+        explanation.reads = _visible_reads(reads, bound)
+        used = [read for read in explanation.reads or () if not read.is_abandoned]
+        lines += [line for read in used for line in _read_lines(read)][:MAX_LINES]
+        if explanation.evaluator == EvaluatedBy.GATEWAY:
+            lines.append(f"The gateway evaluates the {command} by its inline plan")
+        else:
+            lines.append(f"PostgreSQL evaluates {reads.source}")
+    lines.append(f"The {command} was carried out (rows={row_count} time={time_ms:.3f} ms)")
+    return msgspec.structs.replace(_result(bound, explanation), effects=result.effects, notices=result.notices)
+
+
+def _visible_reads(reads: ShardReads, bound: BoundStatement) -> list[LoggedRead] | None:
+    """Returns the logged reads that the role may see. Constraints also read tables that the statement does not name."""
+    if reads.log is None or bound.gathered is None:
+        return None
+    plan = bound.gathered.plan
+    scanned = {plan.tables[scan.table].table.local_name for scan in plan.scans}
+    return [read for read in reads.log.reads if read.table in scanned or plan.context.role_id == ADMIN]
 
 
 async def _search_for_write(

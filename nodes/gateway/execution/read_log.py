@@ -77,10 +77,12 @@ class ReadLog:
         time_us: int,
         estimated_rows: Mapping[int, float],
     ) -> None:
-        """Adds a round of an inline plan, as one read for each table or index."""
+        """Adds the searches in a round of an inline plan, as one read for each table or index."""
         by_id: dict[int, LoggedRead] = {}
         for shard, fragments in parts.items():
             for fragment, answer in zip(fragments, answers[shard], strict=True):
+                if fragment.writes or not fragment.tables:
+                    continue
                 id = fragment.tables[0][0]
                 if id not in by_id:
                     by_id[id] = _read_of(plan, fragment, time_us)

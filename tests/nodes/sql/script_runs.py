@@ -19,4 +19,6 @@ def mismatch(databases: DatabasePair, line: str) -> str:
     is_new_index = theirs.message.startswith("could not create unique index")  # the store reports the duplicate
     if theirs.message != ours.message and not is_new_index:
         return f": {theirs}, but the store says {ours}"
+    if sql.startswith("EXPLAIN"):  # the plans differ
+        theirs, ours = (each._replace(rows=(), row_count=0) for each in (theirs, ours))
     return difference(theirs, ours, is_ordered="ORDER BY" in sql)
