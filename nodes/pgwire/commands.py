@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import pairwise
 from sys import getsizeof
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -22,7 +22,7 @@ from nodes.pgwire.errors import sql_error
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.comments import uncommented, without_comments
-from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
+from txstore.protocol.lexer import PADDING, Token, is_long_string, split_literals, split_statements, tokenize
 from txstore.protocol.limits import check_parameter_count
 
 MAX_CHARACTERS = 1_000_000  # in a longer query, long strings become parameters (`_long_command`)
@@ -190,13 +190,11 @@ def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
     if len(text) > CACHED_QUERY_CHARACTERS:
         return None
     bare = without_comments(text)
-    if (same_text := _cache.get((user, bare))) is not None:
-        commands = same_text.commands
-    elif (same_shape := _cache.get((user, split_literals(bare)[0]))) is not None:
-        (command,) = same_shape.commands
-        commands = (msgspec.structs.replace(command, sql=bare[command.start : len(bare) - same_shape.trailing]),)
-    else:
-        return None
+    if (commands := _cache.get((user, bare))) is None:
+        sql = bare.strip(PADDING)
+        if (same_shape := _cache.get((user, _shape_of(bare, sql)))) is None:
+            return None
+        commands = (msgspec.structs.replace(same_shape[0], sql=sql),)
     return commands if len(bare) == len(text) else _moved(commands, text, uncommented(text).original_offset)
 
 
@@ -213,22 +211,21 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     bare = without_comments(text)
     if len(bare) < len(text):
         commands = _moved(commands, bare, uncommented(text).new_offset)
-    shape = split_literals(bare)[0]
-    _cache.put((user, bare), _Cached(commands, 0), 2 * getsizeof(bare) + TOKEN_BYTES * token_count)
-    if len(commands) != 1:
+    _cache.put((user, bare), commands, 2 * getsizeof(bare) + TOKEN_BYTES * token_count)
+    if len(commands) != 1 or (command := commands[0]).sql != bare.strip(PADDING):
         return
-    command = commands[0]
-    trailing = len(bare) - command.start - len(command.sql)
-    # `cached` cuts the command out of a new text at the same distances from its ends. That is right only if no literal
-    # lies outside the command.
-    has_all_literals = command.start <= len(shape[0]) and trailing <= len(shape[-1])
-    if (
-        has_all_literals
-        and command.kind != CommandKind.DDL
-        and not (command.tokens or command.placeholders or command.is_malformed)
-    ):
-        size = sum(map(getsizeof, shape)) + TOKEN_BYTES * token_count
-        _cache.put((user, shape), _Cached((command.replace(sql=""),), trailing), size)
+    if command.kind != CommandKind.DDL and not (command.tokens or command.placeholders or command.is_malformed):
+        shape = _shape_of(bare, command.sql)
+        _cache.put((user, shape), (command.replace(sql=""),), sum(map(getsizeof, shape)) + TOKEN_BYTES * token_count)
+
+
+def _shape_of(text: str, sql: str) -> tuple[str, ...]:
+    """Returns the shape of a text that has only PADDING around `sql`.
+
+    It splits `sql` alone, because the cache of plans gets that text, and so need not scan it again.
+    """
+    start = len(text) - len(text.lstrip(PADDING))
+    return text[:start], text[start + len(sql) :], *split_literals(sql)[0]
 
 
 def _names_savepoint(command: SqlCommand) -> bool:
@@ -263,15 +260,8 @@ def _with_leading_comment(commands: tuple[SqlCommand, ...], text: str) -> tuple[
     return (commands[0].replace(leading_comment=comment[:MAX_COMMENT_CHARACTERS]), *commands[1:])
 
 
-class _Cached(NamedTuple):
-    """Holds the commands of a text or a shape. In a shape, `trailing` characters follow the only command."""
-
-    commands: tuple[SqlCommand, ...]
-    trailing: int
-
-
-# A key has the user, and a text or a shape.
-_cache = LruCache[tuple[int, str | tuple[str, ...]], _Cached](CACHED_BYTES)
+# A key has the user, and a text or a shape. The only command of a shape has no `sql`.
+_cache = LruCache[tuple[int, str | tuple[str, ...]], tuple[SqlCommand, ...]](CACHED_BYTES)
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = True) -> SqlCommand:

@@ -10,6 +10,7 @@ which gives PostgreSQL's error and its position.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from itertools import islice
 
 import msgspec
@@ -19,7 +20,7 @@ from nodes.sql.plan import Template
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
 from nodes.sql.values.text_format import is_small_number
-from txstore.protocol.lexer import IN_LIST_START, PLAIN_STRING, split_literals
+from txstore.protocol.lexer import IN_LIST_START, MAX_REMEMBERED, PLAIN_STRING, split_literals
 
 MAX_ELEMENTS = 1_000  # a longer array or IN list gets another template, which takes no lock for each value in advance
 MAX_JSON_CONTAINERS = 5_000
@@ -62,21 +63,17 @@ class SplitText:
     For `a = 1 AND b = 'x'`, the pieces are `a = `, ` AND b = ` and "", the literals are `1`, `'x'` and "", and the
     `kinds` are INT, STRING and "". A literal's kind is "" if it cannot be replaced. The values of an IN list are one
     literal.
+
+    The `shape` is the pieces with the kinds, so `id = 7` and `id = 8` have the same. A negative or a large number is of
+    another kind, because it needs another template, which must not displace the first.
     """
 
-    __slots__ = ("kinds", "literals", "pieces")
+    __slots__ = ("kinds", "literals", "pieces", "shape")
 
     def __init__(self, sql: str) -> None:
         self.pieces, self.literals = split_literals(sql)
         self.kinds = [literal and _kind(literal) for literal in self.literals]
-
-    def shape(self) -> tuple[str, ...]:
-        """Returns the text between the literals, and the kinds of these.
-
-        `id = 7` and `id = 8` have the same shape. A negative or a large number is of another kind, because it needs
-        another template, which must not displace the first.
-        """
-        return self.pieces + tuple(self.kinds)
+        self.shape = self.pieces + tuple(self.kinds)
 
     def replaced(self, replacements: dict[int, str]) -> str:
         """Returns the text with other strings in place of the literals at these positions."""
@@ -157,6 +154,16 @@ class SplitText:
             is_in_rows = len(items) > 1 and piece.rstrip().endswith("((")
             parts.append(("), (" if is_in_rows else ", ").join(items))
         return "".join(parts)
+
+
+def split_text(sql: str) -> SplitText:
+    """Returns the split text, which all who look at a statement on its way to its plan share. None may change it."""
+    return _recent_split(sql) if len(sql) <= MAX_REMEMBERED else SplitText(sql)
+
+
+@lru_cache(maxsize=64)  # other sessions run while a statement waits for its transaction or its rows
+def _recent_split(sql: str) -> SplitText:
+    return SplitText(sql)
 
 
 def _any_or_all(start: re.Match[str]) -> str:

@@ -16,7 +16,7 @@ from nodes.lru import LruCache
 from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
-from nodes.sql.literals import SplitText, as_parameter
+from nodes.sql.literals import SplitText, as_parameter, split_text
 from nodes.sql.plan import BoundStatement, Caller, GatherPlan, Plan, PlanKind, PreparedRequest, Template
 from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.schema import TableDef
@@ -91,7 +91,7 @@ def _split(statement: Statement, sql: str) -> SplitText | None:
         return None
     if "\0" in sql or isinstance(statement.params, dict):
         return None
-    split = SplitText(sql)
+    split = split_text(sql)
     return split if any(split.kinds) else None
 
 
@@ -122,7 +122,7 @@ def fitted(statement: Statement, binder: Binder) -> Statement | None:
     """
     if binder.plan.template is None:
         return statement
-    return _with_literals(statement, SplitText(without_comments(statement.sql)), binder)
+    return _with_literals(statement, split_text(without_comments(statement.sql)), binder)
 
 
 class _Shape:
@@ -170,7 +170,7 @@ class PlanCache:
         if (binder := self.get(key, catalog)) is not None:
             return statement, binder
         split = _split(statement, key[0])
-        shape = None if split is None else self._shapes.get(hash(split.shape()))
+        shape = None if split is None else self._shapes.get(hash(split.shape))
         if split is None or shape is None or shape.template is None:
             return None
         binder = self.get(_template_key(statement, split, shape.template), catalog)
@@ -202,7 +202,7 @@ class PlanCache:
         """Keeps the plan or the template that was made for this statement, and returns it."""
         key = key_of(statement)
         if plan.template is not None:
-            split = SplitText(key[0])
+            split = split_text(key[0])
             self._shape_of(split).template = plan.template
             key = _template_key(statement, split, plan.template)
         if (cached := self._plans.get(key)) is not None and cached[0].plan == plan:
@@ -224,7 +224,7 @@ class PlanCache:
         return binder
 
     def _shape_of(self, split: SplitText) -> _Shape:
-        key = hash(split.shape())
+        key = hash(split.shape)
         shape = self._shapes.get(key)
         if shape is None:
             shape = _Shape()

@@ -52,6 +52,7 @@ class Uncommented(NamedTuple):
         return original - passed[-1] if passed else original
 
 
+@lru_cache(maxsize=8)
 def without_comments(sql: str) -> str:
     """Returns the text without its comments. It costs next to nothing if there are none."""
     return uncommented(sql).sql if "/*" in sql or "--" in sql else sql

@@ -21,6 +21,7 @@ from txstore.errors import TooLarge
 LONG_STRING = 2_000  # a string with more characters is long, and does not count towards a `max_length`
 MAX_LITERALS = 1_000
 MAX_REMEMBERED = 50_000  # characters of a text whose tokens are cached
+PADDING = " \t\r\n;"  # before and after a statement, these characters mean nothing
 
 _CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
 _LINE_COMMENT = r"--[^\r\n]*+"

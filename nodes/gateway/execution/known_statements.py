@@ -32,7 +32,7 @@ from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.literals import SplitText, as_parameter
+from nodes.sql.literals import SplitText, as_parameter, split_text
 from nodes.sql.plan import BoundStatement, Caller, GatherStatement, InlineSelect, PlanKind
 from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
@@ -41,6 +41,7 @@ from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
+from txstore.protocol.lexer import PADDING
 from txstore.protocol.requests import Isolation, Statement, StatementContext, TxnState, Value
 from txstore.protocol.roles import NAME_BYTES
 
@@ -48,6 +49,7 @@ KNOWN_BYTES = 64 << 20
 # These estimate the memory of a known statement with its plan, which may outlast its place in the cache of plans.
 STATEMENT_BYTES = 4_000
 BYTES_PER_CHARACTER = 8
+UNSUITED_BYTES = 100  # the memory of a shape that does not suit the short path
 BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
 
@@ -128,6 +130,7 @@ class KnownStatements:
         self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
         self._read_beginnings: set[str] = set()  # the same for the reads alone
         self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
+        self._unsuited: dict[int, int] = {}  # counts the texts that were not learnt, by the hash of scope and shape
         self._used_bytes = 0
 
     def find(
@@ -147,7 +150,7 @@ class KnownStatements:
         gateway = self._gateway
         if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
             return None
-        sql = without_comments(sql)
+        sql = without_comments(sql).strip(PADDING)
         if sql[:BEGINNING] not in (self._read_beginnings if only_reads else self._beginnings):
             return None
         known, text = self._look_up(scope, sql)
@@ -167,45 +170,51 @@ class KnownStatements:
         """
         if (known := self._known.get((scope, sql))) is not None:
             return known, None
-        text = SplitText(sql)
-        known = self._known.get((scope, text.shape()))
+        text = split_text(sql)
+        known = self._known.get((scope, text.shape))
         if known is not None and known.fits(text):
             return known, text
         return None, None
 
-    def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
+    def learn(self, scope: bytes, user: int, statement: Statement) -> None:
         """Makes a statement that has just run known, if it suits the short path.
 
-        `sql` is its text as the client has sent it, and `statement.sql` the text that was planned. Later texts are
-        bound by the positions of their literals, so both must have the same ones.
+        That may depend on its values, so a shape that did not suit is still tried now and then.
         """
         catalog = self._gateway.catalog
         if self._catalog_version != catalog.version or self._used_bytes > KNOWN_BYTES:
             self._catalog_version = catalog.version
             self._used_bytes = 0
             self._known.clear()
+            self._unsuited.clear()
             self._beginnings.clear()
             self._read_beginnings.clear()
-        sql = without_comments(sql)
+        sql = without_comments(statement.sql)
         if self._look_up(scope, sql)[0] is not None:
             return
-        text = SplitText(sql)
+        text = split_text(sql)
+        shape_hash = hash((scope, text.shape))
+        if (refusals := self._unsuited.get(shape_hash, 0)) % RETRY_EVERY:
+            self._unsuited[shape_hash] = refusals + 1
+            return
         try:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
                 level = self._gateway.statements.authorizer.assign_roles([statement], user)
                 planned = self._planned(statement)
         except StoreError, BudgetExceeded:
             return
-        if planned is None or text.literals != SplitText(without_comments(statement.sql)).literals:
+        if planned is None:
             return
         binder, bound = planned
         needs_grants = must_check_grants(level, bound)
         if not _is_short(bound) or (needs_grants and not bound.grants):
+            self._used_bytes += 0 if refusals else UNSUITED_BYTES
+            self._unsuited[shape_hash] = refusals + 1
             return
         self._beginnings.add(sql[:BEGINNING])
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
-        key = sql if binder.plan.template is None else text.shape()
+        key = sql if binder.plan.template is None else text.shape
         if (scope, key) not in self._known:
             self._used_bytes += STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql)
         self._known[scope, key] = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)

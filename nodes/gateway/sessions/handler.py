@@ -30,7 +30,6 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
 from nodes.pgwire.errors import FatalError, error_fields, not_in_block, sql_error
 from nodes.pgwire.messages import BIND, CLOSE, DESCRIBE, EXECUTE, FLUSH, PARSE, QUERY, SYNC, TERMINATE, MessageReader
-from nodes.recorders.passwords import without_password
 from txstore.errors import NotSupported, ResultsLost, StoreError, TxnOutcome
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column
@@ -191,7 +190,7 @@ class ProtocolHandler:
             else:
                 await self._run_all(parsed, comment)
         if len(parsed) == 1:
-            self._short_path.learn(text, parsed[0], [])
+            self._short_path.learn(parsed[0], [])
 
     async def _run_all(self, parsed: tuple[SqlCommand, ...], comment: str) -> None:
         """Runs the commands of a Query and sends their results. The last ones go as one request if `_can_batch` allows
@@ -484,7 +483,7 @@ class ProtocolHandler:
             _may_look_ahead(portal) and not may_fail and await self._session.retries.source.is_sync_next()
         )
         portal.rows = await utility.execute(self._session, portal)
-        self._short_path.learn(command.sql, command, portal.params)
+        self._short_path.learn(command, portal.params)
 
     async def _on_close(self, fields: MessageReader) -> None:
         kind = fields.take(1)
@@ -549,13 +548,13 @@ def _may_look_ahead(portal: Portal) -> bool:
 
 def _shown(command: SqlCommand) -> str:
     """Returns the text that the list of connections shows for a command. One about roles may have a password, so it
-    shows only its tag. A malformed one may have been meant as such.
+    shows only its tag. A malformed one may have been meant as such. `SqlSession.state` cuts off any other password.
     """
     if command.is_malformed:
         return "<malformed statement>"
     if command.kind == CommandKind.UTILITY and command.manages_roles:
         return command.tag
-    return command.leading_comment + without_password(command.sql[:SHOWN_CHARACTERS])
+    return command.leading_comment + command.sql[:SHOWN_CHARACTERS]
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

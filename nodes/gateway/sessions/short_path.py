@@ -61,17 +61,17 @@ class ShortPath:
         self._statement: PreparedStatement | None = None  # None for a Query
         self._describes = False  # the client expects RowDescription
 
-    def learn(self, sql: str, command: SqlCommand, params: Row) -> None:
+    def learn(self, command: SqlCommand, params: Row) -> None:
         """Offers a statement that has run in the general way to the node's known statements, if it may be one."""
         is_step = command.kind == CommandKind.WRITE and not params and self._session.transactions.takes_known_steps
         if command.kind != CommandKind.READ and not is_step:
             return
-        if command.tokens or command.may_read_catalogs or len(sql) > CACHED_CHARACTERS:
+        if command.tokens or command.may_read_catalogs or len(command.sql) > CACHED_CHARACTERS:
             return
         if self._is_open() and not command.literals and length_of(params) < CACHED_CHARACTERS:
             settings = self._session.settings
             statement = Statement(command.sql, params, as_text=True, context=settings.context, times=settings.times)
-            self._known.learn(settings.plan_scope, self._session.user.account.id, sql, statement)
+            self._known.learn(settings.plan_scope, self._session.user.account.id, statement)
 
     def _is_open(self) -> bool:
         """Returns whether the session may take the short path.

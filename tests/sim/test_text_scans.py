@@ -1,0 +1,50 @@
+"""Counts how often the node of a session scans a statement's text, and binds its plan."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+import pytest
+
+from nodes.sql import literals
+from nodes.sql.binding import Binder
+from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.small_shop import SCHEMA
+from tests.sim.sql_sessions import SimServer, SimSession
+from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
+from txstore.protocol import lexer
+
+BY_KEY = "SELECT count(*) FROM customers WHERE id = {}"  # takes the short path
+WHOLE_TABLE = "SELECT count(*) FROM orders WHERE total = {}"  # takes the general way
+
+
+@pytest.fixture(scope="module")
+def session() -> Iterator[SimSession]:
+    with lockstep(*SCHEMA, roles_sql(), "GRANT SELECT ON customers, orders TO app") as cluster:
+        yield SimServer(cluster).connect()
+
+
+@pytest.mark.parametrize("is_extended", [False, True])
+@pytest.mark.parametrize("padding", ["{}", "\n  {};\n"])
+@pytest.mark.parametrize("sql", [BY_KEY, WHOLE_TABLE])
+def test_a_text_with_new_literals_is_scanned_and_bound_once(
+    session: SimSession, sql: str, padding: str, is_extended: bool
+) -> None:
+    def run(value: int) -> None:
+        text = padding.format(sql.format(value))
+        messages = [parse(text), bind(), describe("P"), execute(), SYNC] if is_extended else [text]
+        assert session.run(*messages) == [["0"], "SELECT 1"]
+
+    first = 1_000 + 100 * len(padding) + 10 * is_extended
+    run(first)
+    run(first + 1)
+    scans = lexer.split_literals.cache_info().misses
+    with (
+        session.server.cluster.without_ticks(),
+        patch.object(literals, "split_literals", wraps=lexer.split_literals) as split,
+        patch.object(lexer, "scan", side_effect=AssertionError),
+        patch.object(Binder, "bind", autospec=True, side_effect=Binder.bind) as bound,
+    ):
+        run(first + 2)
+    assert (lexer.split_literals.cache_info().misses - scans, split.call_count, bound.call_count) == (1, 1, 1)
