@@ -13,6 +13,7 @@ makes their rows few, and an index on a condition that most rows meet would not 
 from __future__ import annotations
 
 import dataclasses
+from itertools import chain
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -47,7 +48,7 @@ class _Key(NamedTuple):
 
 def wanted_indexes(plan: GatherPlan, query: Node) -> tuple[WantedIndex, ...]:
     """Returns at most one index for each table of the plan. `query` is the statement's parse tree."""
-    queries = [node for node in tree.walk(query) if node[""] == "QUERY"]
+    queries = [node for node in tree.operations(query) if node[""] == "QUERY"]
     is_summary = any(map(_summarizes, queries))
     is_cut = any(node["sortClause"] and node["limitCount"] for node in queries)
     wanted: dict[int, WantedIndex] = {}
@@ -119,8 +120,8 @@ def _is_served(stored: IndexedTable, wanted: TableDef, row_filter: RowFilter) ->
     new = access_paths.index_path(wanted, stored.table, row_filter)
     assert new is not None, "a wanted index is not partial"
     ordinary = [index for index in stored.indexes if not index.is_inverted]
-    paths = [access_paths.index_path(index, stored.table, row_filter) for index in ordinary]
-    for path in [access_paths.table_path(stored.table, row_filter), *paths]:
+    paths = (access_paths.index_path(index, stored.table, row_filter) for index in ordinary)
+    for path in chain([access_paths.table_path(stored.table, row_filter)], paths):
         if path is None or not path.is_usable(row_filter):
             continue
         has_rest = _gives_order(path) if _gives_order(new) else path.is_bounded or not new.is_bounded
@@ -151,7 +152,9 @@ def _keys(table: TableDef, equal: list[EqualityFilter], row_filter: RowFilter) -
 
     A search uses nothing after a range. The columns of a join come first, so that the order of the reads stays.
     """
-    possible = {key.compared: key for position in table.visible for key in _keys_on(table, position)}
+    tested = " ".join([equality.compared for equality in equal] + [compared for compared, _, _ in row_filter.ranges])
+    positions = [position for position in table.visible if table.columns[position].sql in tested]
+    possible = {key.compared: key for position in positions for key in _keys_on(table, position)}
     joined_first = sorted(equal, key=lambda equality: equality.source is None)
     fixed = [possible[equality.compared] for equality in joined_first if equality.compared in possible]
     ranged = [possible[compared] for compared, _, _ in row_filter.ranges if compared in possible]

@@ -254,7 +254,7 @@ def parse_datum(token: str) -> bytes:
 
 def constants(tree: Node) -> list[Node]:
     """Returns the constants that are not NULL, in the order of the text."""
-    return [node for node in walk(tree) if "datum" in node][::-1]
+    return [node for node in operations(tree) if "datum" in node][::-1]
 
 
 def bind(nodes: list[Node], printed: Sequence[str]) -> None:
@@ -279,6 +279,30 @@ def walk(tree: Any) -> Iterator[Node]:
                 pending += [value for value in item.values() if value is not None and type(value) is not str]
         elif type(item) is list:
             pending += item
+
+
+def operations(tree: Any) -> list[Node]:
+    """Returns the nodes of `walk`, in its order, without the variables, the aliases, and the entries of target lists
+    that only show a variable. These are most of an ORM's tree.
+    """
+    nodes = []
+    pending = [tree]
+    while pending:
+        item = pending.pop()
+        if type(item) is list:
+            pending += item
+        elif type(item) is dict:
+            kind = item[""]
+            if kind == "TARGETENTRY":
+                if item["expr"][""] != "VAR":
+                    nodes.append(item)
+                    pending.append(item["expr"])
+            elif kind == "CONST":
+                nodes.append(item)
+            elif kind not in _LEAVES:
+                nodes.append(item)
+                pending += [value for value in item.values() if value is not None and type(value) is not str]
+    return nodes
 
 
 def numbers(items: list[str] | None) -> list[int]:

@@ -184,7 +184,7 @@ def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: 
     """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
     `clock` has the statements that set the time, its zone, and the role for the CHECKs of domains."""
     types: dict[int, str] = {}  # the ids of the constants' types, by their offsets in bytes
-    for node in tree.walk(query):
+    for node in tree.operations(query):
         if node[""] == "COERCEVIAIO":  # a cast through the text form, whose result type counts
             constant = node["arg"]
             type = node["resulttype"]
@@ -260,7 +260,7 @@ def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> li
     but setup/ adds a function `date(text)`, which it prefers. `function` gives the name of a function by its id.
     """
     starts = set()
-    for node in tree.walk(query):
+    for node in tree.operations(query):
         if (
             node.get("funcresulttype") == _DATE
             and node["funcformat"] == CoercionForm.COERCE_EXPLICIT_CALL

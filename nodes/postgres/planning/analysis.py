@@ -21,7 +21,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from typing import NamedTuple
 
 import msgspec
@@ -231,7 +231,8 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
     sql, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
     if runs_code:
         return _plan_code(database, plan, stmt.sql, query)
-    permission_checks.check(database, plan, query, referenced, lambda: _generic_plan(database, stmt.sql, referenced))
+    generic_plan = cache(partial(_generic_plan, database, stmt.sql, referenced))
+    permission_checks.check(database, plan, query, referenced, generic_plan)
     if plan.denial is not None:
         return plan
 
@@ -247,13 +248,13 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
         or (in_pages and plan.kind == PlanKind.SELECT)
         or _may_use_index(database, plan, table, query)
     ):
-        searches = _plan_gathered(database, typed)
+        searches = _plan_gathered(database, typed, generic_plan())
         searches.filters_by_calls = bool(searches.has_effects or searches.sequences) and filters_by_calls(
             database, query
         )
         plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
     else:
-        searches = _searches_of_pushdown(database, plan, stmt.sql, referenced, query)
+        searches = _searches_of_pushdown(database, typed, generic_plan)
     if searches is not None and not stmt.is_explained:
         plan.wanted_indexes = wanted_indexes(searches, query)
     if stmt.is_explained:
@@ -460,13 +461,14 @@ def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableD
 
 def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
     """Returns the tables and views that the statement writes, also within a WITH."""
-    ids = [node["rtable"][int(node["resultRelation"]) - 1]["relid"] for node in tree.walk(query) if _is_write(node)]
+    writes = filter(_is_write, tree.operations(query))
+    ids = [node["rtable"][int(node["resultRelation"]) - 1]["relid"] for node in writes]
     return list(filter(None, map(database.entry_of, ids)))
 
 
 def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
     """Returns the extensions and collations that the statement itself uses, beside those of its tables."""
-    ids = {node[field] for node in tree.walk(query) for field in _AUXILIARY_FIELDS if field in node}
+    ids = {node[field] for node in tree.operations(query) for field in _AUXILIARY_FIELDS if field in node}
     extensions = database.names.extensions_of(ids).values() if database.entries.implicit else ()
     entries = map(database.entry_of, sorted({*ids, *extensions}))
     return [entry for entry in entries if entry and entry.kind in (EntryKind.EXTENSION, EntryKind.COLLATION)]
@@ -635,21 +637,23 @@ def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | Non
 
 
 def _searches_of_pushdown(
-    database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], query: Node
+    database: EmbeddedDatabase, typed: TypedStatement, generic_plan: Callable[[], Node]
 ) -> GatherPlan | None:
     """Returns how a pushdown would be gathered, which tells what index its table lacks. Returns None if no index could
     serve it.
     """
+    plan = typed.plan
+    query = typed.query
     pushdown = plan.pushdown
     if not isinstance(pushdown, SearchPlan) or pushdown.table is None or pushdown.route is None:
         return None
     is_search = query["jointree"]["quals"] or (query["sortClause"] and query["limitCount"])
     if not is_search or pushdown.route.depth == len(pushdown.table.primary_key):
         return None
-    searches = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
+    searches = GatherPlan(typed.stmt.sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(searches, database.entries, database.entry_of, database.names)
     try:
-        planner.read(_generic_plan(database, sql, loaded), loaded, in_pages=False)
+        planner.read(generic_plan(), typed.referenced, in_pages=False)
     except BadRequest, NotSupported, TooLarge:  # the shards can run it all the same
         return None
     return searches
@@ -688,27 +692,28 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "", is_own: bool =
     return statement
 
 
-def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement) -> GatherPlan:
+def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement: Node) -> GatherPlan:
     """Sets `plan.gathered`, and the entries that it relies on. A plan with pushdown stays as it is, unless gathering
-    uses an index or the statement runs `in_pages`. It returns the gathered plan in either case.
+    uses an index or the statement runs `in_pages`. It returns the gathered plan in either case. `statement` is
+    PostgreSQL's generic plan.
     """
     plan = typed.plan
     sql = typed.stmt.sql
     loaded = typed.referenced
     in_pages = typed.in_pages
-    statement = _generic_plan(database, sql, loaded)
+    nodes = tree.operations(statement)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database.names)
-    called = {database.names.function(node["funcid"]) for node in tree.walk(statement) if node[""] == "FUNCEXPR"}
+    called = {database.names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
     gather_plan.notifies = "pg_notify" in called
     gather_plan.reads_estimates = _reads_estimates(database, sql, statement)
     gather_plan.has_effects = gather_plan.reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called))
-    gather_plan.time_input = time_input_of(database, statement)
+    gather_plan.time_input = time_input_of(database, statement, nodes)
     source = EmbeddedExpressions(database, partial(_explain, database, is_own=True))
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained, source)
     gathered = planner.plan
     # The tree lacks the parameters in the target of ON CONFLICT.
-    gathered.may_be_generic = not gathered.resolves_conflicts and may_be_generic(statement, database.names.function)
+    gathered.may_be_generic = not gathered.resolves_conflicts and may_be_generic(nodes, database.names.function)
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return gathered
     if isinstance(plan.pushdown, SearchPlan) and finds_all_rows_by_filter(gathered):

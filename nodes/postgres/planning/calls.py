@@ -16,7 +16,7 @@ _TYPED_LITERAL = re.compile(rb"[-.\d]|true|false", re.I)
 
 def calls_in(query: Node) -> list[Node]:
     """Returns the nodes of a typed tree that may have been written as calls."""
-    return [node for node in tree.walk(query) if node[""] in _CALLS and node["location"] != "-1"]
+    return [node for node in tree.operations(query) if node[""] in _CALLS and node["location"] != "-1"]
 
 
 def may_be_overloaded(database: EmbeddedDatabase, calls: list[Node], sql: str) -> bool:

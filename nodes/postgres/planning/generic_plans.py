@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
-from nodes.sql import tree
 from nodes.sql.tree import Node
 
 # These functions never fail, and neither does the planner's estimate of them.
@@ -19,13 +18,13 @@ _WIDENS = ("313", "481", "754", "1740", "1781", "1782")  # the ids of the casts 
 _EXTERNAL = "0"  # the kind of a client's parameter
 
 
-def may_be_generic(statement: Node, function: Callable[[str], str]) -> bool:
-    """Returns whether a generic plan with this tree gives the same answers and errors as a plan for any values other
-    than NULL. `function` gives the name of a function by its id.
+def may_be_generic(nodes: list[Node], function: Callable[[str], str]) -> bool:
+    """Returns whether a generic plan with these `tree.operations` gives the same answers and errors as a plan for any
+    values other than NULL. `function` gives the name of a function by its id.
     """
     parameters = set[int]()
     harmless = set[int]()
-    for node in tree.walk(statement):
+    for node in nodes:
         if node[""] == "PARAM" and node["paramkind"] == _EXTERNAL:
             parameters.add(id(node))
         harmless.update([id(_without_casts(operand)) for operand in _unevaluated(node, function) if operand])

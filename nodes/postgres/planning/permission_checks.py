@@ -127,7 +127,8 @@ def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
     that only when it calls the function, but the gateway draws the values before that.
     """
     # These are the calls whose first argument is a constant. The first four bytes of a regclass are the object id.
-    calls = [node for node in tree.walk(statement) if node[""] == "FUNCEXPR" and "datum" in (node["args"] or [{}])[0]]
+    nodes = tree.operations(statement)
+    calls = [node for node in nodes if node[""] == "FUNCEXPR" and "datum" in (node["args"] or [{}])[0]]
     for function, datum in {(database.names.function(call["funcid"]), call["args"][0]["datum"][:4]) for call in calls}:
         id = int.from_bytes(datum, "little")
         needed = _SEQUENCE_PRIVILEGES.get(function)
@@ -139,7 +140,7 @@ def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
 
 
 def _refuse_hidden_tables(query: Node) -> None:
-    for node in tree.walk(query):
+    for node in tree.operations(query):
         # The system's views may read these tables. They do so as their owner, the superuser with the id 10.
         if node[""] == "RTEPERMISSIONINFO" and node["checkAsUser"] != "10" and node["relid"] in _HIDDEN_TABLES:
             if (name := _HIDDEN_TABLES[node["relid"]]) == "pg_authid":

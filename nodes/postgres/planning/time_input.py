@@ -43,9 +43,8 @@ _WITH_TIMES = """SELECT FROM pg_type AS t JOIN pg_type AS e ON e.oid = coalesce(
     WHERE t.oid = ANY('{{{}}}') AND e.typcategory IN ('C', 'D', 'R', 'A', 'P')"""
 
 
-def time_input_of(database: EmbeddedDatabase, statement: Node) -> TimeInput:
-    """Returns how a plan converts texts to times, apart from its code."""
-    nodes = list(tree.walk(statement))
+def time_input_of(database: EmbeddedDatabase, statement: Node, nodes: list[Node]) -> TimeInput:
+    """Returns how a plan converts texts to times, apart from its code. `nodes` are its `tree.operations`."""
     if has_times(database, {id for node in nodes for id in _tried_types(node)}):
         is_composed = _may_compose(database, _inputs(database, statement))
         return TimeInput.COMPOSED_WITH_SOFT_ERRORS if is_composed else TimeInput.WITH_SOFT_ERRORS

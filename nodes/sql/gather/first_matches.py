@@ -50,7 +50,7 @@ def add_first_matches(plan: GatherPlan, collector: ScanCollector) -> None:
         elif node[""] in JOINS and node["jointype"] in _TESTED_SIDES:
             finder.on_join(node)
     statement = collector.statement
-    for node in tree.walk([statement["planTree"], statement["subplans"]]) if statement["subplans"] else ():
+    for node in tree.operations([statement["planTree"], statement["subplans"]]) if statement["subplans"] else ():
         if node[""] == "SUBPLAN":
             finder.on_subplan(node)
 

@@ -71,7 +71,7 @@ class GatherPlanner:
         result of a SELECT is wanted in pages. Inverted indexes are used only with a `source`.
         """
         plan = self.plan
-        nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
+        nodes = tree.operations([statement["planTree"], statement["subplans"]])
         collector = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
         collector.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
@@ -307,7 +307,7 @@ class GatherPlanner:
 
         Every page evaluates the inputs of joins and the subqueries again.
         """
-        nodes = list(tree.walk([source["lefttree"], source["righttree"], source.get("subplan"), subplans]))
+        nodes = tree.operations([source["lefttree"], source["righttree"], source.get("subplan"), subplans])
         names = {self._names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
         if self.plan.has_effects or any(name.startswith(("pgcrypto.", "uuid-ossp.")) for name in names):
             return False

@@ -237,7 +237,7 @@ def add_searches(plan: GatherPlan, lineage: Lineage, source: ExpressionSource) -
     # The statement may change the settings of its operands, or have replaced the functions that read times.
     if not searchable or plan.has_effects or plan.time_input != TimeInput.NONE:
         return
-    nodes = list(tree.walk([lineage.statement["planTree"], lineage.statement["subplans"]]))
+    nodes = tree.operations([lineage.statement["planTree"], lineage.statement["subplans"]])
     joins = [node for node in nodes if _is_inner_join(node) and not lineage.has_effects_below(node)]
     for node in nodes:
         scan = (

@@ -22,7 +22,7 @@ MAX_IMPLIED = 4  # equalities for one scan
 
 
 def add_implied_equalities(plan: GatherPlan, lineage: Lineage, nodes: list[Node]) -> None:
-    """Adds to the plan's scans what follows from their equalities. `nodes` are all those of PostgreSQL's plan.
+    """Adds to the plan's scans what follows from their equalities. `nodes` are the operations of PostgreSQL's plan.
 
     Each equality costs time in every run. So it adds only those by which a key or an index can search, and bypasses a
     scan only if none can search that.
