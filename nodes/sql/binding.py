@@ -519,7 +519,7 @@ class Binder:
             bound = BoundStatement(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
         if plan.gathered is not None:
             bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
-        bound.reads_only = plan.is_explained or (
+        bound.reads_only = (plan.is_explained and not plan.is_carried_out) or (
             plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS, PlanKind.JUDGE_UNDO) and not plan.changed
         )
         bound.text = plan.text
@@ -536,6 +536,7 @@ class Binder:
         bound.granting_ids = self._granting_ids
         bound.zone = plan.times.zone
         if plan.is_explained:
+            bound.is_carried_out = plan.is_carried_out
             bound.explain_format = plan.explain_format
             bound.searched_table = plan.pushdown.table if isinstance(plan.pushdown, SearchPlan) else None
         return bound

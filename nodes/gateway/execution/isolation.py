@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.statements import keys_written_by
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import WaitPolicy
@@ -81,7 +82,7 @@ def is_plain_query(bound: BoundStatement) -> bool:
 def searches_by_key(bound: BoundStatement) -> bool:
     """Returns whether the statement searches rows, but locks no range."""
     if bound.gathered is not None:
-        return isinstance(bound.gathered.plan.inline_plan, InlineUpdate)
+        return isinstance(bound.gathered.plan.inline_plan, InlineUpdate) or bool(keys_written_by(bound))
     return has_pushed_search(bound) and all(map(_locks_only_rows, bound.fragments.values()))
 
 
@@ -108,7 +109,7 @@ def locks_pushed_range(bound: BoundStatement) -> bool:
 def named_keys(bound: BoundStatement) -> int:
     """Returns the number of keys that a search by key locks before it sees their rows."""
     if bound.gathered is not None:
-        return 1
+        return 1 if isinstance(bound.gathered.plan.inline_plan, InlineUpdate) else len(keys_written_by(bound))
     return sum([not lock.is_intention for fragment in bound.fragments.values() for lock in fragment.locks])
 
 

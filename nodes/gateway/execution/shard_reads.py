@@ -30,7 +30,7 @@ from nodes.sql.gather.costs import Estimator
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
-from nodes.sql.locks import Lock, LockMode
+from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.moving import RowSearch
 from nodes.sql.plan import BoundStatement, IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, TableDef
@@ -44,6 +44,7 @@ ONE_ROUND_BYTES = 1 << 10  # the event loop can compare this many bytes of keys 
 SHRINK_FACTOR = 8  # the factor by which a page gets fewer rows, when it had too many bytes
 FIRST_SCAN_ROWS = 2_000  # on each shard, in the first page of a `TableScan`
 SCAN_BYTES = 4 << 20  # the size at which its later pages aim
+MAX_KEPT_BYTES = 256 << 10  # of a statement's `EarlierReads`
 OUT_OF_MEMORY = "53200"  # an SQLSTATE
 
 _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
@@ -90,6 +91,40 @@ class Fetched(NamedTuple):
             (batch.shard, batch.last) for batch in self.batches if batch.last is not None and batch.row_count >= limit
         ]
         return {shard: list(rows.key_of(table, rows.unpack(table, [last])[0])) for shard, last in lasts}
+
+
+class EarlierReads:
+    """Keeps the answers to a statement's small reads, because each run in PostgreSQL asks again for what it depends on.
+
+    An answer holds until the statement writes or starts over: its rows are either of a snapshot, or locked.
+    """
+
+    def __init__(self) -> None:
+        self._answers: dict[bytes, Fetched] = {}
+        self._size = 0
+
+    def get(self, plan: ReadPlan) -> Fetched | None:
+        return self._answers.get(_identity(plan)) if self._answers and _is_repeatable(plan) else None
+
+    def put(self, plan: ReadPlan, fetched: Fetched) -> None:
+        if _is_repeatable(plan) and self._size + fetched.size < MAX_KEPT_BYTES:
+            identity = _identity(plan)
+            self._answers[identity] = fetched
+            self._size += len(identity) + fetched.size
+
+    def clear(self) -> None:
+        self._answers = {}
+        self._size = 0
+
+
+def _is_repeatable(plan: ReadPlan) -> bool:
+    """Returns whether a read finds the same rows again. FOR KEY SHARE lets others change its rows."""
+    context = plan.context
+    return plan.window is None and context.wait == WaitPolicy.WAIT and context.row_mode != LockMode.KS
+
+
+def _identity(plan: ReadPlan) -> bytes:
+    return msgspec.msgpack.encode((plan.context.at_snapshot, plan.limit, plan.parts))
 
 
 class TablePages:
@@ -152,6 +187,7 @@ class ShardReads:
         self.estimator = Estimator(statements.table_statistics, user, access.takes_locks)
         self.log: ReadLog | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
+        self.earlier: EarlierReads | None = None  # only for a statement of a transaction
         self.row_count = 0  # how many rows the shards have scanned or returned
         self.rows_by_table: dict[int, int] = {}  # is shared with `RunOutcome.rows_by_table`
         self.matches_by_table: dict[int, int] = {}  # likewise
@@ -215,6 +251,8 @@ class ShardReads:
     def start_over(self) -> None:
         """Forgets the earlier rounds, which may have failed, been undone, or used another snapshot."""
         self._unvalidated = self._entries
+        if self.earlier is not None:
+            self.earlier.clear()
         if self.log is not None:
             self.log.abandon()
 
@@ -235,6 +273,8 @@ class ShardReads:
             for fragment in fragments:
                 if fragment.tables and (fragment.writes or (fragment.tables[0][0], shard) not in self.touched):
                     self.touched[fragment.tables[0][0], shard] = fragment
+                if fragment.writes and self.earlier is not None:
+                    self.earlier.clear()
                 if fragment.is_scan:
                     self.scanned.setdefault(fragment.tables[0][0], 0)
                 elif fragment.sql and fragment.tables and not fragment.writes:
@@ -326,6 +366,19 @@ class ShardReads:
         return ReadPlan(plan.context, plan.table, parts, "by key", estimated_rows=plan.estimated_matches)
 
     async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
+        """Works like `_read_anew`, but does not repeat the `earlier` reads."""
+        earlier = self.earlier
+        if earlier is None or self._rounds is not self.access:
+            return await self._read_anew(plans)
+        known = [earlier.get(plan) for plan in plans]
+        missing = [plan for plan, fetched in zip(plans, known, strict=True) if fetched is None]
+        answers = await self._read_anew(missing)
+        for plan, answer in zip(missing, answers, strict=True):
+            earlier.put(plan, answer)
+        in_order = iter(answers)
+        return [next(in_order) if fetched is None else fetched for fetched in known]
+
+    async def _read_anew(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
         """Runs the fragments of the read plans, in one round if possible.
 
         SKIP LOCKED reads the latest rows beside searches of the snapshot, which takes a round of its own.

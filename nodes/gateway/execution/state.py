@@ -14,7 +14,7 @@ from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.row_marks import RowMarks
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.shard_reads import EarlierReads, ShardReads
 from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
@@ -49,6 +49,8 @@ class Execution:
         self.ranges: SequenceRanges | None = None  # the values of sequences that the next run may use
         self.spools: list[str] = []  # the directories that may hold the later pages of a large result
         self.checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
+        if reads.access.takes_locks and reads.log is None:
+            reads.earlier = EarlierReads()
         self.marks = RowMarks(reads)
         if reads.searches is not None:
             self.marks.note(self.plan)

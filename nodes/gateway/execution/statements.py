@@ -32,11 +32,14 @@ from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.postgres.worker import PlanStatements
-from nodes.sql.binding import LONG_KEY, Binder
+from nodes.sql.binding import LONG_KEY, Binder, KeyLocator
 from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.costs import StatisticsSource
+from nodes.sql.gather.keyed_writes import written_keys
 from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.row_filters import Tuples
+from nodes.sql.gather.steps import VALUE_BYTES
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
 from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PreparedRequest
@@ -258,6 +261,9 @@ class StatementProcessor:
         if (gathered := bound.gathered) is not None and isinstance(plan := gathered.plan.inline_plan, InlineUpdate):
             update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, ReadContext(0, shards)))
             return 0 if update is None else ids.group_code(update.shard)
+        if gathered is not None and len(keys := keys_written_by(bound)) == 1:
+            table = gathered.plan.tables[gathered.plan.written[0]].table
+            return KeyLocator(table, table.primary_key, len(table.primary_key)).locate(keys[0], shards)[1]
         return next(iter(bound.fragments)) if len(bound.fragments) == 1 else 0
 
     def clock_us(self) -> int:
@@ -443,6 +449,15 @@ def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
         return None
     except Exception as error:  # a statement that triggers a bug must not crash the node
         raise internal_error(error) from error
+
+
+def keys_written_by(bound: BoundStatement) -> Tuples:
+    """Works like `written_keys` for any statement, and returns [] if the event loop cannot compute the keys."""
+    gathered = bound.gathered
+    if gathered is None or bound.kind not in (PlanKind.UPDATE, PlanKind.DELETE) or bound.is_explained:
+        return []
+    size = VALUE_BYTES * sum([len(value) for value in gathered.values if isinstance(value, list)])
+    return try_inline(size + len(gathered.plan.sql), partial(written_keys, gathered)) or []
 
 
 def _bytes_of(rows: list[ShardRows] | Raw) -> int:

@@ -1,0 +1,74 @@
+"""Counts the round trips of writes that PostgreSQL evaluates, and checks the locks of those that name their keys.
+
+The gateway n1 leads `c1`, and n2 leads the only shard. The priority takes one round trip, and the commit three.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.sim.lockstep import Client, LockstepCluster, lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer
+from txstore.protocol.requests import Isolation
+
+SCHEMA = [
+    "CREATE TABLE docs (id int PRIMARY KEY, data jsonb NOT NULL, state text)",
+    "CREATE TABLE notes (id int PRIMARY KEY, doc_id int REFERENCES docs ON DELETE CASCADE)",
+    "CREATE INDEX ON notes (doc_id)",
+    "INSERT INTO docs SELECT g, '{}', 'new' FROM generate_series(1, 20) g",
+    "INSERT INTO notes SELECT g, (g + 1) / 2 FROM generate_series(1, 40) g",
+    roles_sql(),
+    "GRANT ALL ON docs, notes TO app",
+]
+APPEND = """UPDATE docs SET data = data || '{"seen": true}' WHERE id = """
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LockstepCluster]:
+    with lockstep(*SCHEMA, shards=1) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("sql", "first_id", "steps"),
+    [
+        (f"{APPEND}$1", 1, 2),  # it reads the row under its lock, and writes it
+        ("INSERT INTO docs VALUES ($1, '1') ON CONFLICT (id) DO UPDATE SET data = docs.data || excluded.data", 3, 2),
+        (
+            "DELETE FROM docs WHERE id = $1",
+            5,
+            6,
+        ),  # the row, the entries, the children, the write, and two for the check
+    ],
+)
+def test_a_write_reads_nothing_twice(cluster: LockstepCluster, sql: str, first_id: int, steps: int) -> None:
+    client = Client(cluster, 1)
+    client.isolation = Isolation.READ_COMMITTED
+    client.rounds(sql, first_id)
+    assert client.rounds(sql, first_id + 1) == 1 + steps + 3
+    assert client.response.results[0].row_count == 1
+
+
+def test_a_write_by_key_waits_for_its_row_and_then_changes_the_new_version(cluster: LockstepCluster) -> None:
+    server = SimServer(cluster)
+    holder, waiter = server.connect(), server.connect()
+    holder.run("""BEGIN; UPDATE docs SET data = '{"held": 1}' WHERE id = 10""")
+    waiter.send(f"{APPEND}10 RETURNING data")
+    cluster.run(100_000)
+    assert not waiter.has_answered
+    holder.run("COMMIT")
+    assert waiter.answers() == [['{"held": 1, "seen": true}'], "UPDATE 1"]
+
+
+def test_a_write_by_key_neither_waits_for_nor_locks_a_row_that_it_does_not_change(cluster: LockstepCluster) -> None:
+    server = SimServer(cluster)
+    holder, other = server.connect(), server.connect()
+    holder.run("BEGIN; UPDATE docs SET state = 'done' WHERE id = 11; INSERT INTO docs VALUES (50, '{}')")
+    other.run("BEGIN")
+    for condition in ("11 AND state = 'done'", "50", "51"):
+        assert other.run(APPEND + condition) == ["UPDATE 0"]
+    assert other.run("DELETE FROM notes WHERE id IN (39, 52)") == ["DELETE 1"]
+    assert holder.run("INSERT INTO docs VALUES (51, '{}'); INSERT INTO notes VALUES (52, 51)")[-1] == "INSERT 0 1"
+    assert holder.run("ROLLBACK") == other.run("ROLLBACK") == ["ROLLBACK"]
