@@ -42,7 +42,7 @@ from nodes.gateway.execution.table_statistics import StatisticsCache
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost
-from nodes.gateway.interactive import InteractiveTxns
+from nodes.gateway.interactive import FENCE_MS, InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Canceller, Deadlines, Task
@@ -228,6 +228,21 @@ class Gateway(Services):
         if self.requests.pop(one_shot, None) is not None:
             self._in_flight[one_shot.user] -= 1
             one_shot.cancel(error or TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"), is_awaited=False)
+
+    def interrupt(self, one_shot: OneShotRequest, error: StoreError) -> None:
+        """Stops a request whose client still waits. Its answer is `error` only if it certainly did not happen.
+
+        An attempt may commit at any moment, so it is fenced, and its commit group decides whether that came in time.
+        """
+        if (on_end := self.requests.get(one_shot)) is None:
+            return
+        if not one_shot.id and not one_shot.request.key:  # there is no attempt that could commit
+            self.abandon(one_shot, error)
+            on_end(error)
+            return
+        one_shot.cancel(error, is_awaited=True)
+        if one_shot.id and one_shot in self.requests:
+            self.rpc.txn_status(one_shot.id, True, FENCE_MS, lambda status: None, 0, one_shot.user)
 
     def _next_request_id(self) -> int:
         """Returns an id for a request or a read. It is unique across restarts of this node."""

@@ -1,10 +1,11 @@
 """Holds this gateway's open interactive transactions (docs/architecture/transactions.md#interactive-transactions).
 
 A transaction is *interactive* if its client keeps it open over several *calls*: statements, savepoints, and at last a
-commit or a rollback. `InteractiveTxns` finds the transaction for each call, and `InteractiveTxn` runs the call.
+commit or a rollback. Each call is a method of `InteractiveTxn`, which runs one at a time. An SQL session lives in this
+process, and uses these methods itself.
 
-Any node forwards a call to the gateway that generated the id. That gateway runs one call at a time, and keeps the last
-answer so that a client can repeat a numbered call.
+Any other client is *remote*: its calls are messages to any node, which `InteractiveTxns` forwards to the gateway that
+generated the id. That gateway keeps the last answer, so that the client can repeat a numbered call.
 
 As in PostgreSQL, a failed statement changes nothing, and only a rollback, whole or to a savepoint, may follow. A
 transaction is rolled back when it is idle for `interactive_idle_ms` or reaches `txn_timeout_ms`. Recent outcomes are
@@ -87,7 +88,29 @@ Respond = Callable[[CallResult], None]
 MAX_OPEN = 4_000  # one for each connection that an SQL server takes (monitoring/server/pgwire/server.py)
 MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
+FENCE_MS = 10_000  # the fence of an interrupted commit is sent for this long
 BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp
+
+
+class _NumberedCall:
+    """A call of a remote client with the number `seq`. Each repeat of it gets the same answer."""
+
+    def __init__(self, seq: int, op: int) -> None:
+        self.seq = seq
+        self.op = op
+        self._response: CallResult | None = None
+        self._waiting: list[Respond] = []
+
+    def add_caller(self, callback: Respond) -> None:
+        if self._response is None:
+            self._waiting.append(callback)
+        else:
+            callback(self._response)
+
+    def on_answer(self, response: CallResult) -> None:
+        self._response = response
+        while self._waiting:
+            self._waiting.pop(0)(response)
 
 
 class InteractiveTxn:
@@ -95,6 +118,8 @@ class InteractiveTxn:
 
     `txn` is its id, and `id` the same as text. `session` sends its steps to the shards, and `record` is its trace. Once
     it `is_done`, `outcome` has the reply to its commit, or the error that ended it.
+
+    A call that may wait passes its answer or its StoreError to a `callback`. The others raise their errors.
     """
 
     def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes, is_remote: bool) -> None:
@@ -115,9 +140,7 @@ class InteractiveTxn:
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now  # the ticks of its begin and of its last answer
         self.last: list[str] = []  # the texts of its current or last statements, cut short, for reports
-        # These two describe the last call that the client numbered.
-        self.seq = 0
-        self.op: int = TxnOp.RUN
+        self.numbered: _NumberedCall | None = None  # the last call that a remote client has numbered
         self.held_locks: list[str] = []  # its client's claims of named locks, as of the last call
         self.lock_wait: NamedLockWait | None = None  # the named lock that its client waits for, likewise
         self.is_busy = False  # a call is running
@@ -134,13 +157,11 @@ class InteractiveTxn:
         self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
-        self._is_numbered = False  # the running call has a number, so its answer is kept
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
         self._repeatable_ts = 0  # its snapshot under REPEATABLE READ, which the first statement chooses
         self._task: Task | None = None
         self._ddl: TransactionalDdl | None = None
-        self._last_response: CallResult | None = None
         self._waiting: list[Respond] = []  # the callbacks that get the answer to the running call
 
     @property
@@ -168,30 +189,40 @@ class InteractiveTxn:
         attempt = self._registry.attempts.running.get(self.txn)
         return self.session.state != SessionState.DONE if attempt is None else attempt.may_be_withdrawn
 
-    def call(self, message: TxnRequest, callback: Respond) -> None:
-        """Runs a call, and passes its answer to `callback`. `InteractiveTxns.call` has checked that it may run."""
-        if self.is_busy:  # the client rolls back because a statement takes too long
-            self._respond(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
-        self.is_busy = True
-        if self._is_remote:
-            self.record.waterfall.resume(self._host.env.clock_us())
-        self._is_numbered = message.seq > 0
-        self._waiting = [callback]
-        if message.seq:
-            self.seq = message.seq
-            self.op = message.op
-            self._last_response = None
+    def run(self, statements: list[Statement], timeout_ms: int, held_locks: list[str], callback: Respond) -> None:
+        """Runs the statements atomically, and answers with their results."""
+        if not self._begin_call(held_locks, callback):
+            return
         try:
-            self._dispatch(message, deadline_after(self._host.now, message.timeout_ms))
+            self._refuse_if_failed("go back to a savepoint, or roll back")
+            self._registry.gateway.admit(Request(statements, timeout_ms))
         except StoreError as error:
             self._respond(error)
+            return
+        self._access.returns_effects = True
+        self.last = self.record.add_statements(statements)[:STATEMENTS_KEPT]
+        begun_us = self._host.env.clock_us()
+        self.record.waterfall.begin(TimingKind.STATEMENT, self.last[0], begun_us)
+        for statement in statements:
+            # This is rounded down to whole milliseconds, like now(). Otherwise the now() of a later transaction could
+            # lie before it.
+            statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
+            if not statement.is_internal:
+                self._context = statement.context
+        running = self._run(statements, begun_us, deadline_after(self._host.now, timeout_ms))
+        self._task = Task(running, partial(self._on_executed, begun_us))
 
-    def repeat_call(self, callback: Respond) -> None:
-        """Answers a repeat of the last numbered call, without running it again."""
-        if self._last_response is not None:
-            callback(self._last_response)
-        else:
-            self._waiting.append(callback)
+    def report_wait(self, held_locks: list[str], wait: NamedLockWait | None) -> bool:
+        """Tells the deadlock detector for which named lock the client waits, until its next call.
+
+        Returns True if the client should pass the lock's other waiters.
+        """
+        self._accept_call()
+        self.held_locks = held_locks
+        self.lock_wait = wait
+        skips_queue = self.skips_queue
+        self.skips_queue = False
+        return skips_queue
 
     def end_of_call(self) -> Future[None]:
         """Returns a future that ends when the running call is answered."""
@@ -199,45 +230,28 @@ class InteractiveTxn:
         self._waiting.append(lambda response: ended.resolve())
         return ended
 
-    def _dispatch(self, message: TxnRequest, deadline: int) -> None:
-        """Starts the operation of a call. It either raises a StoreError, or leads to `_respond`."""
-        self.held_locks = message.held_locks
+    def _accept_call(self) -> None:
+        """Raises a StoreError if the transaction has ended, or another call is running."""
+        if self.outcome is not None:
+            raise _not_open(self.txn, self.outcome)
+        if self.is_busy:
+            raise _busy()
         self.lock_wait = None
-        self._access.returns_effects = message.op == TxnOp.RUN
-        if message.op == TxnOp.RUN:
-            self._refuse_if_failed("go back to a savepoint, or roll back")
+        self.used_at = self._host.now
+
+    def _begin_call(self, held_locks: list[str], callback: Respond) -> bool:
+        """Returns whether a call that needs the shards may run, and must lead to `_respond`. If not, it is answered."""
+        try:
+            self._accept_call()
+        except StoreError as error:
+            callback(error)
+            return False
+        self.is_busy = True
+        self.held_locks = held_locks
+        self._waiting = [callback]
+        if not self._is_failed:
             self.session.abort_if_split(self._host.shards.retired)
-            if self.is_done:  # that abort has answered the call
-                return
-            self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
-            self.last = self.record.add_statements(message.statements)[:STATEMENTS_KEPT]
-            begun_us = self._host.env.clock_us()
-            self.record.waterfall.begin(TimingKind.STATEMENT, self.last[0], begun_us)
-            for statement in message.statements:
-                # This is rounded down to whole milliseconds, like now(). Otherwise the now() of a later transaction
-                # could lie before it.
-                statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
-                if not statement.is_internal:
-                    self._context = statement.context
-            on_executed = partial(self._on_executed, begun_us)
-            self._task = Task(self._run(message.statements, begun_us, deadline), on_executed)
-        elif message.op == TxnOp.COMMIT:
-            self.session.lock_timeout_ms = message.lock_timeout_ms
-            self.record.waterfall.begin(TimingKind.COMMIT, "", self._host.env.clock_us())
-            self._check_and_commit(message.statements, deadline)
-        elif message.op == TxnOp.ROLLBACK:
-            self._roll_back(TransactionAborted("it was rolled back"), GatewayCause.ROLLED_BACK, response=[])
-        elif message.op == TxnOp.SAVEPOINT:
-            self._savepoint(message.name)
-        elif message.op == TxnOp.ROLLBACK_TO:
-            self._rollback_to(message.name)
-        elif message.op == TxnOp.WAIT:
-            self.lock_wait = message.wait
-            skips_queue = self.skips_queue
-            self.skips_queue = False
-            self._respond([Result(row_count=int(skips_queue))])  # 1 tells the client to skip the lock's queue
-        else:
-            raise BadRequest(f"{message.op} is not a known operation of a transaction")
+        return not self.is_done
 
     def _refuse_if_failed(self, advice: str) -> None:
         if self._is_failed:
@@ -248,12 +262,7 @@ class InteractiveTxn:
         if isinstance(response, StoreError):
             response.info.transaction = response.info.transaction or self.id
         self.is_busy = False
-        if self._is_numbered:
-            self._last_response = response
-            self._is_numbered = False
         self.used_at = self._host.now
-        if self._is_remote and not self.is_done:
-            self.record.waterfall.pause(self._host.env.clock_us())
         waiting = self._waiting
         self._waiting = []
         for callback in waiting:
@@ -291,16 +300,10 @@ class InteractiveTxn:
 
         `callback` gets no results, because `step` has them.
         """
-        self.session.abort_if_split(self._host.shards.retired)
-        if self.outcome is not None:
-            callback(self.outcome)
+        if not self._begin_call([], callback):
             return
-        self.is_busy = True
         self.may_idle = True
-        self.held_locks = []
-        self.lock_wait = None
         self.last = [step.sql[:STATEMENT_CHARACTERS]]
-        self._waiting = [callback]
         self._context = context
         self.record.add_statement(self.last[0], context.database)
         self._on_planned([step.bound])
@@ -411,17 +414,18 @@ class InteractiveTxn:
 
     # -- savepoints
 
-    def _savepoint(self, name: str) -> None:
+    def savepoint(self, name: str) -> None:
+        self._accept_call()
         self._refuse_if_failed("no savepoint is made")
         if not name or len(name) > 63:  # PostgreSQL's limit; longer names are left to internal savepoints
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
         if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
         self._access.savepoint(name)
-        self._respond([])
 
-    def _rollback_to(self, name: str) -> None:
+    def roll_back_to(self, name: str) -> None:
         """Returns to a savepoint, after which even a failed transaction may go on."""
+        self._accept_call()
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
         # As in PostgreSQL, a rollback does not undo nextval and setval.
@@ -429,18 +433,30 @@ class InteractiveTxn:
         self._access.rollback_to(name)
         self._access.effects = compacted(self._access.effects + drawn)
         self._is_failed = False
-        self._respond([])
 
     # -- the end
 
-    def _check_and_commit(self, conditions: list[Statement], deadline: int) -> None:
-        """Runs what must precede the commit, such as deferred checks and the client's `conditions`, and commits."""
+    def commit(
+        self,
+        conditions: list[Statement],
+        timeout_ms: int,
+        lock_timeout_ms: int,
+        held_locks: list[str],
+        callback: Respond,
+    ) -> None:
+        """Runs what must precede the commit, such as deferred checks and the client's `conditions`, and commits.
+
+        It answers with a Reply. `lock_timeout_ms` limits each wait of these checks, unless it is 0.
+        """
+        if not self._begin_call(held_locks, callback):
+            return
+        deadline = deadline_after(self._host.now, timeout_ms)
+        self._access.returns_effects = False
+        self.session.lock_timeout_ms = lock_timeout_ms
+        self.record.waterfall.begin(TimingKind.COMMIT, "", self._host.env.clock_us())
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), GatewayCause.ROLLED_BACK)
-            return
-        self.session.abort_if_split(self._host.shards.retired)
-        if self.is_done:
             return
         access = self._access
         if self._ddl is not None:
@@ -526,6 +542,18 @@ class InteractiveTxn:
             error.info.detail = {**error.info.detail, "age": self.priority.hex()}
         self._end(error, cause)
 
+    def roll_back(self) -> None:
+        """Rolls back, even while a statement runs. It does nothing once the transaction has ended, or may commit."""
+        if not self.is_done and (not self.is_busy or self.may_roll_back):
+            to_running_call = TransactionAborted("it was rolled back meanwhile", sqlstate="25P01")
+            self._roll_back(TransactionAborted("it was rolled back"), GatewayCause.ROLLED_BACK, to_running_call)
+
+    def interrupt_commit(self) -> None:
+        """Aborts the transaction unless it has committed. Either way, the answer to `commit` has the true outcome."""
+        self._registry.on_fenced(self.txn)
+        if not self.is_done:
+            self._registry.gateway.rpc.txn_status(self.id, True, FENCE_MS, lambda status: None, 0, self.user)
+
     def expire(self, error: StoreError) -> None:
         """Rolls back a transaction that has been idle or open for too long."""
         assert self.may_roll_back, "a commit has a deadline of its own"
@@ -537,13 +565,13 @@ class InteractiveTxn:
         reason = "the transaction was fenced while it was open: it is rolled back and will never be committed"
         self._roll_back(TransactionAborted(reason), FENCED)
 
-    def _roll_back(self, result: StoreError, cause: str, response: Results | None = None) -> None:
+    def _roll_back(self, result: StoreError, cause: str, response: StoreError | None = None) -> None:
         if (attempt := self._registry.attempts.running.get(self.txn)) is not None:
             attempt.withdraw()
         self.session.roll_back()
         self._end(result, cause, response)
 
-    def _end(self, result: Reply | StoreError, cause: str = "", response: Results | None = None) -> None:
+    def _end(self, result: Reply | StoreError, cause: str = "", response: StoreError | None = None) -> None:
         """Records the transaction's end, and answers the running call.
 
         An abort has a `cause`. The running call gets `response` if there is one, and otherwise `result`, as all later
@@ -623,11 +651,56 @@ def _refuse_catalog_locks(bound_statements: list[BoundStatement]) -> None:
             raise NotSupported(f"{reason}: ask in a request of its own", statement=number)
 
 
-class InteractiveTxns:
-    """The registry of a gateway's interactive transactions. It begins them, routes their calls, and ends idle ones.
+def _busy() -> Conflict:
+    reason = "something else is under way in the transaction: send one call at a time; this was not done"
+    return Conflict(reason, sqlstate="55006", retryable=False)
 
-    Each call ends with one `callback`, which gets the result or a StoreError.
-    """
+
+def _not_open(txn: bytes, outcome: Reply | StoreError | None) -> StoreError:
+    """Returns the error for a call of a transaction that has ended with this `outcome`, which is None if unknown."""
+    if isinstance(outcome, StoreError):
+        return outcome
+    reason = "the transaction is committed: it is not open any more"
+    if outcome is None:
+        reason = "no such transaction is open: it ended, or its node was started again"
+    return TransactionAborted(
+        f"{reason}; ask for its status to learn more",
+        sqlstate="25P01",
+        outcome=TxnOutcome.UNKNOWN if outcome is None else TxnOutcome.HAPPENED,
+        transaction=ids.to_text(txn),
+    )
+
+
+def _late_response(txn: bytes, outcome: Reply | StoreError | None, op: int) -> CallResult:
+    """Answers a remote call for a transaction that is not open. Repeating its commit or rollback is harmless."""
+    if op == TxnOp.COMMIT and isinstance(outcome, Reply):
+        return outcome
+    if op == TxnOp.ROLLBACK and isinstance(outcome, StoreError) and outcome.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
+        return []
+    return _not_open(txn, outcome)
+
+
+def _call_at_once(transaction: InteractiveTxn, message: TxnRequest) -> CallResult:
+    """Makes a remote call that does not wait, and returns its answer."""
+    try:
+        if message.op == TxnOp.ROLLBACK:
+            transaction.roll_back()
+        elif message.op == TxnOp.SAVEPOINT:
+            transaction.savepoint(message.name)
+        elif message.op == TxnOp.ROLLBACK_TO:
+            transaction.roll_back_to(message.name)
+        elif message.op == TxnOp.WAIT:
+            return [Result(row_count=int(transaction.report_wait(message.held_locks, message.wait)))]
+        else:
+            raise BadRequest(f"{message.op} is not a known operation of a transaction")
+    except StoreError as error:
+        error.info.transaction = transaction.id
+        return error
+    return []
+
+
+class InteractiveTxns:
+    """The registry of a gateway's interactive transactions. It opens them, routes remote calls, and ends idle ones."""
 
     def __init__(self, gateway: Services) -> None:
         self.gateway = gateway
@@ -637,7 +710,38 @@ class InteractiveTxns:
         self.forwarder = Forwarder(host, self.handle)
         self._outcomes: dict[bytes, Reply | StoreError] = {}  # recent outcomes, oldest first
 
-    # -- calls of clients
+    # -- opening
+
+    def fetch_timestamp(self) -> Future[None]:
+        """Fetches the timestamp for a new transaction's id. Raises Unavailable unless the node is ready."""
+        if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
+            raise Unavailable(f"{ids.node_name(self.host.node)} is still copying the catalog; nothing happened")
+        return self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
+
+    def open_txn(self, user: int, priority: bytes, only_waits: bool, anchor: int, is_remote: bool) -> InteractiveTxn:
+        """Opens a transaction, or raises TooManyRequests. The caller must have awaited `fetch_timestamp`.
+
+        `priority` is that of an earlier try, or b"". A transaction that `only_waits` serves to report a wait for a
+        named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0.
+        """
+        node = ids.node_name(self.host.node)
+        if len(self.open) >= MAX_OPEN:
+            raise TooManyRequests(
+                f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened"
+            )
+        limit = MAX_OPEN_PER_USER
+        if user and not only_waits and len(self.open) >= limit and self._open_count(user) >= limit:
+            reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
+            raise TooManyRequests(f"{reason}; nothing happened", self.host.constants.interactive_idle_ms // 1000)
+        txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user, anchor)
+        self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn), is_remote)
+        self.open[txn].only_waits = only_waits
+        return self.open[txn]
+
+    def _open_count(self, user: int) -> int:
+        return sum(transaction.user == user and not transaction.only_waits for transaction in self.open.values())
+
+    # -- calls of remote clients, each of which ends with one `callback`
 
     def begin(
         self,
@@ -646,38 +750,14 @@ class InteractiveTxns:
         callback: Callable[[OpenTxnInfo | StoreError], None],
         only_waits: bool = False,
         anchor: int = 0,
-        is_remote: bool = True,
     ) -> None:
-        """Opens a transaction, and calls `callback` with its id and its time limits, or with an error.
+        """Works like `open_txn`, and answers with the transaction's id and its time limits."""
+        Task(self._begin(user, priority, only_waits, anchor), callback)
 
-        `priority` is that of an earlier try, or b"". A transaction that `only_waits` serves to report a wait for a
-        named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0. Every client
-        but an SQL session `is_remote`.
-        """
-        Task(self._begin(user, priority, only_waits, anchor, is_remote), callback)
-
-    async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int, is_remote: bool) -> OpenTxnInfo:
-        """Fetches a timestamp for the new id, checks the limits, and opens the transaction."""
-        node = ids.node_name(self.host.node)
-        constants = self.host.constants
-        if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
-            raise Unavailable(f"{node} is still copying the catalog; nothing happened")
-        await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
-        if len(self.open) >= MAX_OPEN:
-            raise TooManyRequests(
-                f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened"
-            )
-        limit = MAX_OPEN_PER_USER
-        if user and not only_waits and len(self.open) >= limit and self._open_count(user) >= limit:
-            reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
-            raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
-        txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user, anchor)
-        self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn), is_remote)
-        self.open[txn].only_waits = only_waits
-        return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)
-
-    def _open_count(self, user: int) -> int:
-        return sum(transaction.user == user and not transaction.only_waits for transaction in self.open.values())
+    async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int) -> OpenTxnInfo:
+        await self.fetch_timestamp()
+        transaction = self.open_txn(user, priority, only_waits, anchor, is_remote=True)
+        return OpenTxnInfo(transaction.id, self.host.constants.interactive_idle_ms, self.host.constants.txn_timeout_ms)
 
     def handle(self, message: TxnRequest, callback: Respond) -> None:
         """Takes a call for a transaction of any node. It checks the owner, and then runs or forwards the call."""
@@ -694,9 +774,9 @@ class InteractiveTxns:
         elif ids.node_of(txn) != host.node:
             self.forwarder.forward(ids.node_of(txn), message, callback)
         elif txn in self.open:
-            self.call(self.open[txn], message, callback)
+            self._admit_call(self.open[txn], message, callback)
         else:
-            callback(self._late_response(txn, self._outcomes.get(txn), message.op))
+            callback(_late_response(txn, self._outcomes.get(txn), message.op))
 
     def abandon(self, message: TxnRequest) -> None:
         """Handles a client that left before the answer to an unnumbered call: asks for a rollback, except
@@ -704,36 +784,40 @@ class InteractiveTxns:
         if message.op != TxnOp.COMMIT:
             self.handle(replace(message, op=TxnOp.ROLLBACK, statements=[]), lambda result: None)
 
-    def call(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
-        """Makes a call for the owner of one of this gateway's transactions."""
-        if transaction.outcome is not None:
-            callback(self._late_response(transaction.txn, transaction.outcome, message.op))
-        elif message.seq and message.seq == transaction.seq and message.op == transaction.op:
-            transaction.repeat_call(callback)
-        elif message.seq and message.seq <= transaction.seq:
-            callback(
-                BadRequest(f"calls must be numbered in order: {message.seq} does not come after {transaction.seq}")
-            )
+    def _admit_call(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
+        """Makes a call in an open transaction, unless it is a repeat or comes out of turn."""
+        last = transaction.numbered if message.seq else None
+        if last is not None and (message.seq, message.op) == (last.seq, last.op):
+            last.add_caller(callback)
+        elif message.seq and message.seq <= (last_seq := 0 if last is None else last.seq):
+            callback(BadRequest(f"calls must be numbered in order: {message.seq} does not come after {last_seq}"))
         elif transaction.is_busy and not (message.op == TxnOp.ROLLBACK and transaction.may_roll_back):
-            reason = "something else is under way in the transaction: send one call at a time; this was not done"
-            callback(Conflict(reason, sqlstate="55006", retryable=False))
+            callback(_busy())
+        elif message.seq:
+            transaction.numbered = numbered = _NumberedCall(message.seq, message.op)
+            numbered.add_caller(callback)
+            self._call(transaction, message, numbered.on_answer)
         else:
-            transaction.call(message, callback)
+            self._call(transaction, message, callback)
 
-    def _late_response(self, txn: bytes, result: Reply | StoreError | None, op: int) -> CallResult:
-        """Answers a call for a transaction that is not open. Repeating its commit or rollback is harmless."""
-        if isinstance(result, Reply):
-            reason = "the transaction is committed: it is not open any more"
-            return result if op == TxnOp.COMMIT else self._not_open(txn, reason, TxnOutcome.HAPPENED)
-        if isinstance(result, StoreError):
-            return [] if op == TxnOp.ROLLBACK and result.info.outcome == TxnOutcome.DID_NOT_HAPPEN else result
-        return self._not_open(
-            txn, "no such transaction is open: it ended, or its node was started again", TxnOutcome.UNKNOWN
-        )
+    def _call(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
+        transaction.record.waterfall.resume(self.host.env.clock_us())
+        respond = partial(self._on_answer, transaction, callback)
+        if message.op == TxnOp.RUN:
+            transaction.run(message.statements, message.timeout_ms, message.held_locks, respond)
+        elif message.op == TxnOp.COMMIT:
+            transaction.commit(
+                message.statements, message.timeout_ms, message.lock_timeout_ms, message.held_locks, respond
+            )
+        else:
+            respond(_call_at_once(transaction, message))
 
-    def _not_open(self, txn: bytes, reason: str, outcome: TxnOutcome) -> StoreError:
-        reason = f"{reason}; ask for its status to learn more"
-        return TransactionAborted(reason, sqlstate="25P01", outcome=outcome, transaction=ids.to_text(txn))
+    def _on_answer(self, transaction: InteractiveTxn, callback: Respond, response: CallResult) -> None:
+        if not transaction.is_done:
+            transaction.record.waterfall.pause(self.host.env.clock_us())
+        callback(response)
+
+    # -- endings
 
     def on_ended(self, txn: bytes, result: Reply | StoreError) -> None:
         """Moves a transaction from the open ones to the remembered outcomes."""

@@ -24,7 +24,7 @@ from urllib.parse import quote
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.interrupts import Interrupts
-from nodes.gateway.sessions.store.requests import Requester
+from nodes.gateway.sessions.store.requests import TIMEOUT_MS, Requester
 from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from nodes.pgwire.settings import LOCK_TIMEOUT, SessionSettings
@@ -32,7 +32,6 @@ from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests
 from txstore.protocol.effects import AdvisoryMode, Effect, EffectKind
 from txstore.protocol.leases import AsyncLock
 from txstore.protocol.lock_table import claim_of, conditions_of
-from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.relay import AdvisoryLock
 from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait, Statement
 
@@ -266,15 +265,18 @@ class _LockWait:
         """Tells the deadlock detector that the wait is over, by ending its own transaction or by an empty report."""
         if (txn := self._txn) is not None:
             self._txn = None
-            self._requester.call(txn, TxnRequest(0, txn.id, TxnOp.COMMIT if self._is_own_txn else TxnOp.WAIT))
+            if self._is_own_txn:  # a rollback would count as an abort in the metrics
+                txn.commit([], TIMEOUT_MS, 0, [], lambda reply: None)
+            else:
+                with suppress(StoreError):  # the transaction has ended
+                    txn.report_wait([], None)
 
     async def _report(self) -> bool:
         """Sends one report, and returns whether the claim must skip the lock's queue."""
         wait = await self._wait()
         if self._txn is None:
             self._txn = await self._requester.begin(round(1000 * REPORT_TIMEOUT_S), only_waits=True)
-        report = TxnRequest(0, self._txn.id, TxnOp.WAIT, held_locks=self._claims, wait=wait)
-        return bool((await self._requester.call(self._txn, report))[0].row_count)
+        return self._txn.report_wait(self._claims, wait)
 
     async def _wait(self) -> NamedLockWait | None:
         """Returns for whom the session waits, or None if the lock's claims cannot be read."""

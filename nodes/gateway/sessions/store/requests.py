@@ -7,7 +7,7 @@ outcome is certain.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -26,12 +26,11 @@ from nodes.gateway.tasks import Future, deadline_after
 from txstore.errors import OutcomeUnknown, StoreError, TxnOutcome, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
-from txstore.protocol.messages import TxnOp, TxnRequest
-from txstore.protocol.requests import OpenTxnInfo, Reply, Request, Result, Results, TxnState, TxnStatus
+from txstore.protocol.requests import Reply, Request, Result, Results, TxnState, TxnStatus
 from txstore.protocol.timing import ExponentialDelay
 
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
-FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
+RESOLVE_MS = 1_000  # after its own time, a request has this long to learn its outcome
 # The pause between two tries of a request doubles from the first of these to the second.
 FIRST_PAUSE_S = 0.005
 MAX_PAUSE_S = 0.25
@@ -65,7 +64,7 @@ class Requester:
         Unless it `may_commit`, a statement that turns out to write fails instead.
         """
         tries = _Tries(self, request.timeout_ms)
-        return await with_restarts(partial(self._run, request, on_attempt, may_commit, tries), tries.pause)
+        return await tries.run(partial(self._run, request, on_attempt, may_commit, tries))
 
     async def _run(self, request: Request, on_attempt: OnAttempt | None, may_commit: bool, tries: _Tries) -> Reply:
         request.timeout_ms = tries.left_ms
@@ -77,7 +76,7 @@ class Requester:
         finished: Future[Reply] = Future()
         self.gateway.start(one_shot, finished.resolve)
         try:
-            reply: Reply = await self.wait(finished, partial(self._cancel, one_shot, finished))
+            reply: Reply = await self.wait(finished, partial(self.gateway.interrupt, one_shot))
         except StoreError as error:
             # `resolve` fences an attempt with an unknown outcome, unless an idempotency key lets the client repeat it.
             if error.info.outcome != TxnOutcome.UNKNOWN or not one_shot.id or one_shot.request.key:
@@ -89,30 +88,12 @@ class Requester:
             return reply
         return await self.resolve(one_shot.id, failure)
 
-    def _cancel(self, one_shot: OneShotRequest, finished: Future[Reply], error: StoreError) -> None:
-        """Stops a one-shot request after an interrupt.
-
-        An attempt may commit at any moment, so its commit group must decide whether the cancel came in time.
-        """
-        if finished.is_done:
-            return
-        if not one_shot.id and not one_shot.request.key:  # there is no attempt that could commit
-            self.gateway.abandon(one_shot, error)
-            finished.resolve(error)
-            return
-        one_shot.cancel(error, is_awaited=True)
-        if one_shot.id and one_shot in self.gateway.requests:
-            self.status(one_shot.id, fence=True)
-
     def wait(self, future: Future[Any], stop: Callable[[StoreError], None] | None = None) -> Any:
         """Returns an awaitable for the future, which an interrupt can end if this serves a session's statements."""
         return future if self.interrupts is None else self.interrupts.wait(future, stop)
 
     def status(self, id: str, fence: bool, timeout_ms: int = TIMEOUT_MS) -> Future[TxnStatus]:
-        """Asks for the status of a transaction id or an idempotency key. With `fence`, the transaction is fenced first.
-
-        The question is sent at once, so a caller who only wants the fence need not await the answer.
-        """
+        """Asks for the status of a transaction id or an idempotency key. With `fence`, that is fenced first."""
         answer: Future[TxnStatus] = Future()
         self.gateway.rpc.txn_status(id, fence, timeout_ms, answer.resolve, 0, self.user)
         return answer
@@ -124,7 +105,7 @@ class Requester:
         OutcomeUnknown.
         """
         try:
-            status = await self.status(id, True, FENCE_MS)
+            status = await self.status(id, True, RESOLVE_MS)
         except StoreError:
             raise OutcomeUnknown(str(unknown), transaction=id) from None
         if status.state == TxnState.COMMITTED:
@@ -148,36 +129,14 @@ class Requester:
         horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
         if priority and ids.time_of(priority) < horizon:
             priority = b""
-        return await with_restarts(partial(self._begin, priority, only_waits, anchor), _Tries(self, timeout_ms).pause)
-
-    async def _begin(self, priority: bytes, only_waits: bool, anchor: int) -> InteractiveTxn:
-        begun: Future[InteractiveTxn] = Future()
-        on_begun = partial(self._on_begun, begun)
-        self.gateway.interactive.begin(self.user, priority, on_begun, only_waits, anchor, is_remote=False)
-        txn: InteractiveTxn = await self.wait(begun)
-        return txn
-
-    def _on_begun(self, begun: Future[InteractiveTxn], info: OpenTxnInfo | StoreError) -> None:
-        if isinstance(info, StoreError):
-            begun.resolve(info)
-            return
-        txn = self.gateway.interactive.open[ids.from_text(info.id)]
-        if begun.is_done:  # the statement was cancelled
-            self.roll_back(txn)
+        await _Tries(self, timeout_ms).run(self._fetch_timestamp)
+        txn = self.gateway.interactive.open_txn(self.user, priority, only_waits, anchor, is_remote=False)
         txn.record.comment = self.comment
         txn.loops = self.loops
-        begun.resolve(txn)
+        return txn
 
-    def call(self, txn: InteractiveTxn, message: TxnRequest) -> Future[Any]:
-        """Makes a call in an open transaction, and returns the future of its results, or of its reply for COMMIT."""
-        response: Future[Any] = Future()
-        self.gateway.interactive.call(txn, message, response.resolve)
-        return response
-
-    def roll_back(self, txn: InteractiveTxn) -> None:
-        """Rolls the transaction back, without waiting for that."""
-        txn.may_idle = False
-        self.call(txn, TxnRequest(0, txn.id, TxnOp.ROLLBACK))
+    async def _fetch_timestamp(self) -> None:
+        await self.wait(self.gateway.interactive.fetch_timestamp())
 
     # -- named locks
 
@@ -205,7 +164,10 @@ class _Tries:
         self._deadline = deadline_after(requester.gateway.host.now, timeout_ms)
         self._delay = ExponentialDelay(FIRST_PAUSE_S, MAX_PAUSE_S)
 
-    async def pause(self, reason: Reason, failure: Exception) -> bool:
+    def run[T](self, try_once: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        return with_restarts(try_once, self._pause)
+
+    async def _pause(self, reason: Reason, failure: Exception) -> bool:
         """Returns whether the request should be tried again after this failure, and first pauses if so."""
         requester = self._requester
         if not isinstance(failure, StoreError) or not failure.info.retryable:

@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from functools import partial
 from sys import getsizeof
 from typing import Any, NamedTuple
 
@@ -40,7 +39,6 @@ from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, 
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect
 from txstore.protocol.frames import MAX_CLIENT_BYTES
-from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.relay import ReadCatalogs
 from txstore.protocol.requests import Isolation, Reply, Request, Result, Statement
 
@@ -226,9 +224,9 @@ class Transactions:
             planner = self.requester.gateway.statements
             txn = block.txn or await self._begin(block, planner.guess_shard(statement, self.user.account.id))
             if block.savepoints:
-                await self._prepare_savepoints(block, txn, statement)
+                self._prepare_savepoints(block, txn, statement)
             try:
-                return decoded(await self.interrupts.wait(self._call(txn, TxnOp.RUN, [statement])))
+                return decoded(await self.interrupts.wait(self._run(txn, [statement])))
             finally:  # an error of the statement may come from early effects too
                 if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
                     block.unfetched.check_statement(txn.last_bound_statements)
@@ -296,7 +294,7 @@ class Transactions:
         self.interrupts.check_request()
         return txn
 
-    async def _prepare_savepoints(self, block: TransactionBlock, txn: InteractiveTxn, statement: Statement) -> None:
+    def _prepare_savepoints(self, block: TransactionBlock, txn: InteractiveTxn, statement: Statement) -> None:
         """Tells the store of the block's new savepoints, and limits the lock waits of the step that follows.
 
         No statement lies between the new savepoints, so they share one in the store.
@@ -308,22 +306,18 @@ class Transactions:
         statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
         if unsent := [savepoint for savepoint in block.savepoints if savepoint.number < 0]:
             number = max([savepoint.number for savepoint in block.savepoints]) + 1
-            await self._call(txn, TxnOp.SAVEPOINT, [], str(number))
+            txn.savepoint(str(number))
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _call(self, txn: InteractiveTxn, op: TxnOp, statements: list[Statement], name: str = "") -> Future[Any]:
-        """Makes the call `op` in the transaction, and returns the future of its answer.
-
-        `name` is that of a savepoint.
-        """
+    def _run(self, txn: InteractiveTxn, statements: list[Statement]) -> Future[Any]:
+        """Starts the statements in the transaction, and returns the future of their results."""
         # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
         # hold locks, because even its reads take locks, which would stop the writers.
         txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
-        message = TxnRequest(0, txn.id, op, 0, statements, name, self.settings.timeout_ms)
-        message.held_locks = self.locks.claims
-        message.lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
-        return self.requester.call(txn, message)
+        results: Future[Any] = Future()
+        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve)
+        return results
 
     async def reserve_lock(self, request: Effect) -> None:
         """Takes the advisory lock at which a statement has stopped (`AdvisoryLocks.reserve`)."""
@@ -467,23 +461,18 @@ class Transactions:
     async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
         """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
         if last:
-            await self._call(txn, TxnOp.RUN, list(last))
+            await self._run(txn, list(last))
         self.interrupts.begin_commit()
         self._channel.announce(txn.id)
+        lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
+        ended: Future[Any] = Future()
+        txn.commit(self.locks.lock_fence, self.settings.timeout_ms, lock_timeout_ms, self.locks.claims, ended.resolve)
         try:
-            reply: Reply = await self.interrupts.wait(
-                self._call(txn, TxnOp.COMMIT, self.locks.lock_fence), partial(self._fence, txn)
-            )
+            reply: Reply = await self.interrupts.wait(ended, lambda error: txn.interrupt_commit())
             return reply
         except OutcomeUnknown as error:
             failure = error
         return await self.requester.resolve(txn.id, failure)
-
-    def _fence(self, txn: InteractiveTxn, error: StoreError) -> None:
-        """Answers an interrupt during the commit: it aborts the transaction, unless that has already committed."""
-        self.requester.gateway.interactive.on_fenced(txn.txn)
-        if not txn.is_done:
-            self.requester.status(txn.id, fence=True)
 
     async def fail(self) -> None:
         """Marks the block as failed. It loses its locks at once, unless it can still go back to a savepoint."""
@@ -506,7 +495,7 @@ class Transactions:
     def _end(self, block: TransactionBlock) -> None:
         """Rolls back the block's interactive transaction, if it has one."""
         if block.txn is not None:
-            self.requester.roll_back(block.txn)
+            block.txn.roll_back()
             block.txn = None
 
     # -- savepoints
@@ -543,7 +532,7 @@ class Transactions:
         savepoint = block.savepoints[-1]
         self.settings.restore(savepoint.settings)
         if block.txn is not None and savepoint.number >= 0:
-            await self._call(block.txn, TxnOp.ROLLBACK_TO, [], str(savepoint.number))
+            block.txn.roll_back_to(str(savepoint.number))
             self.write_count += 1
         del block.notify_actions[savepoint.notify_actions :]
         if block.unfetched is not None:
