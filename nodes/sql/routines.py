@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from nodes.graphs import closure
@@ -165,18 +165,22 @@ def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[T
     """Returns the routines whose results are stored: those that the indexes or generated columns among `callers` may
     call, directly, through other routines, or through a domain.
     """
-
-    def called_by(entry: TableDef) -> list[TableDef]:
-        used = [*entries.dependencies(entry), *named_by(entries, entry)]
-        return [needed for needed in used if needed.kind in (*ROUTINES, EntryKind.DOMAIN, EntryKind.TYPE)]
-
     called = []
     for entry in [caller for caller in callers if caller.kind in (EntryKind.INDEX, EntryKind.TABLE)]:
         generated = names_in(" ".join([column.default_sql for column in entry.columns if column.is_generated]))
-        called += [
-            needed for needed in called_by(entry) if entry.kind == EntryKind.INDEX or needed.short_name in generated
-        ]
-    return [reached for reached in closure(called, called_by) if reached.kind in ROUTINES]
+        needed = _called_by(entries, entry)
+        called += [used for used in needed if entry.kind == EntryKind.INDEX or used.short_name in generated]
+    return with_called(entries, called)
+
+
+def with_called(entries: Catalog, called: list[TableDef]) -> list[TableDef]:
+    """Returns the routines among these entries, and all that the entries may call."""
+    return [reached for reached in closure(called, partial(_called_by, entries)) if reached.kind in ROUTINES]
+
+
+def _called_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
+    used = [*entries.dependencies(entry), *named_by(entries, entry)]
+    return [needed for needed in used if needed.kind in (*ROUTINES, EntryKind.DOMAIN, EntryKind.TYPE)]
 
 
 def unrecorded_relations(entries: Catalog, routine: TableDef) -> list[TableDef]:

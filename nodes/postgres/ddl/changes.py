@@ -26,6 +26,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
@@ -57,7 +58,7 @@ from nodes.sql.conversion import CONVERT, plan_conversion
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
-from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
+from nodes.sql.ddl.diff import DryRun, NeedsCallers, NeedsForeignKeys
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import (
     DdlPlan,
@@ -215,8 +216,11 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         Without `with_keys`, it raises NeedsForeignKeys if the change turns out to concern foreign keys.
         """
         callers: list[TableDef] = []  # of the functions that the change overloads
+        storing: list[TableDef] = []  # the indexes and tables with results of the functions that it changes
         while True:
-            affected = load_affected(database, identifiers, with_keys, callers)
+            affected = load_affected(database, identifiers, with_keys, callers, storing)
+            database.refuse_broken(storing)
+            _refuse_foreign_indexes(database, storing)
             unread_sequences = [
                 entry
                 for entry in affected
@@ -227,7 +231,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 return DdlPlan(nothing, [], unread_sequences=[without_ddl(entry) for entry in unread_sequences])
             names = {entry.name for entry in affected}
             try:
-                run = partial(self._dry_run, database, names, init_sequences_sql(self.request, affected))
+                run = partial(self._dry_run, database, names, storing, init_sequences_sql(self.request, affected))
                 # PostgreSQL evaluates the default of a new column even for an empty table.
                 may_evaluate = identifiers >= {"alter", "add", "default"} and not self.request.is_restore
                 dry_run = (
@@ -248,7 +252,10 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 new_callers = [entry for entry in overloads.callers(database.entries, dry_run) if entry not in callers]
                 callers += new_callers
                 if taken <= identifiers and all(entry.name in names for entry in new_callers):
-                    return self._plan_with_fill(database, dry_run, callers)
+                    return self._plan_with_fill(database, dry_run, callers + storing)
+            except NeedsCallers as needed:
+                storing += needed.callers
+                continue
             finally:
                 database.roll_back()
                 if any(map(is_type_command, self.request.statements)) and database.connection.is_open:
@@ -281,7 +288,14 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         plan.warnings = database.connection.warnings
         return plan
 
-    def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str, replaces_time_input: bool) -> DryRun:
+    def _dry_run(
+        self,
+        database: EmbeddedDatabase,
+        names: set[str],
+        storing: list[TableDef],
+        init_sql: str,
+        replaces_time_input: bool,
+    ) -> DryRun:
         """Runs the statements, and describes the objects with these `names`, and the new ones, before and after. It
         leaves the transaction open for the caller to roll back.
         """
@@ -316,13 +330,16 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             after = describe_after(database, objects, before)
         old_names = {obj.name for obj in before.values()}
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
+        examined = frozenset([entry.name for entry in storing])
         if database.connection.is_watched and not is_restore:
-            _refuse_code_in_loading(database, [id for id, obj in after.items() if obj != before.get(id)])
+            _refuse_code_in_loading(
+                database, [id for id, obj in after.items() if obj != before.get(id) or obj.name in examined]
+            )
         if keys := ",".join(
             [id for id, obj in after.items() if obj.kind == EntryKind.FOREIGN_KEY and obj != before.get(id)]
         ):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
-        return DryRun(self.request.statements, before, after, shard_by, is_restore)
+        return DryRun(self.request.statements, before, after, shard_by, is_restore, examined)
 
 
 def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
@@ -362,6 +379,18 @@ def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None
         raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
 
 
+def _refuse_foreign_indexes(database: EmbeddedDatabase, callers: list[TableDef]) -> None:
+    """Raises NotSupported unless the role may rebuild the indexes among the `callers`. A rebuild blocks the table, and
+    shows all its rows to the changed function.
+    """
+    for index in [caller for caller in callers if caller.kind == EntryKind.INDEX]:
+        table = database.entries.by_name[index.depends_on[0]]
+        refuse_other_sessions([table], database.context)
+        if not database.roles.is_member(database.context.role_id, database.roles.effective(table.privileges).owner):
+            message = f'changing a function that the index "{index.short_name}" of another role uses'
+            raise NotSupported(f"{message}: ask a role that has the privileges of both owners")
+
+
 def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
     """Raises NotSupported if loading one of these objects would call a user's function, because its arguments are
     constants.
@@ -395,10 +424,15 @@ def identifiers_of(request: DdlRequest) -> set[str]:
 
 
 def load_affected(
-    database: EmbeddedDatabase, identifiers: set[str], with_keys: bool = True, callers: Sequence[TableDef] = ()
+    database: EmbeddedDatabase,
+    identifiers: set[str],
+    with_keys: bool = True,
+    callers: Sequence[TableDef] = (),
+    unnamed: Sequence[TableDef] = (),
 ) -> list[TableDef]:
     """Loads and returns everything that DDL with these identifiers may change, together with what that needs.
-    `with_keys` includes the foreign keys that it does not name. The `callers` count too (overloads.py)."""
+    `with_keys` includes the foreign keys that it does not name. The `callers` count too (overloads.py), and the
+    `unnamed` entries may change as if it had named them."""
     if identifiers & _DEFINES_CODE:
         database.connection.watch()
     database.is_changing = True
@@ -412,7 +446,7 @@ def load_affected(
         for entry in named
         if entry.kind not in (EntryKind.EXTENSION, EntryKind.COLLATION) or entry.kind in identifiers
     ]
-    affected = database.with_dependencies([*closure(named, neighbours), *callers])
+    affected = database.with_dependencies([*closure([*named, *unnamed], neighbours), *callers])
     database.load(affected)
     database.load(overloads.candidates(database.entries, affected))
     return [entry for entry in affected if entry.kind != EntryKind.SEQUENCE or entry.name not in database.broken]
@@ -554,16 +588,18 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         """
         table_pass = self.table_pass
         connection = database.connection
-        init_sql = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
+        unnamed = [database.entries.by_name[table_pass.source.name]] if table_pass.reindexes else []
+        affected = load_affected(database, identifiers_of(self.request), unnamed=unnamed)
+        init_sql = init_sequences_sql(self.request, affected)
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
         connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}")
         existing_rules = self._existing_rules(database)
         if table_pass.names is None:
             script, data = loader.copy_in(table_pass.source, stored)
+            skipped = id_array([id for id, _ in self._rebuilt_indexes(database, table_pass.source)])
+            resuming = loader.resume_rules_sql(skipped=skipped)
             try:
-                connection.run(
-                    f"{loader.suspend_rules_sql([table_pass.source])}; {script}; {loader.resume_rules_sql()}", [data]
-                )
+                connection.run(f"{loader.suspend_rules_sql([table_pass.source])}; {script}; {resuming}", [data])
             except BadRequest, TooLarge:
                 report_damage(database, table_pass.source, stored)
                 raise
@@ -580,6 +616,17 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             with _as_existing_rows():
                 connection.run("; ".join([times, suspending, settings, script]), [data])
         leave(database, self.request.times)
+        for _, name in self._rebuilt_indexes(database, table_pass.target):
+            connection.run(f"REINDEX INDEX {name}")
+
+    def _rebuilt_indexes(self, database: EmbeddedDatabase, table: TableDef) -> list[list[str]]:
+        """Returns the id and the name of each index that must check the page after the DDL. It must stay suspended
+        until then, because PostgreSQL would keep the former bodies of the functions that it has inlined.
+        """
+        if not self.table_pass.reindexes:
+            return []
+        computed = f"indrelid = {quote_literal(table.sql_name)}::regclass AND coalesce(indexprs, indpred) IS NOT NULL"
+        return database.connection.rows(f"SELECT indexrelid, indexrelid::regclass FROM pg_index WHERE {computed}")
 
     def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
         """Returns the statements and the data that load the rows after the DDL, as the client's role.

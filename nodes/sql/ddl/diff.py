@@ -37,7 +37,7 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
-# `_refuse_changed_results` ignores changes of these kinds, which the function of an index cannot rely on.
+# `_changed_routines` ignores changes of these kinds, which the function of an index cannot rely on.
 NEVER_COMPUTED_WITH = (
     EntryKind.TABLE,
     EntryKind.VIEW,
@@ -69,26 +69,39 @@ class NeedsForeignKeys(Exception):
         self.omitted = omitted
 
 
+class NeedsCallers(Exception):
+    """Reports that the dry run must be repeated with these indexes and tables, because they store the results of a
+    function that the change affects.
+    """
+
+    def __init__(self, callers: list[schema.TableDef]) -> None:
+        super().__init__()
+        self.callers = callers
+
+
 class DryRun(NamedTuple):
-    """Holds what PostgreSQL made of some `statements`. `shard_by` has the clause of each new table that has one."""
+    """Holds what PostgreSQL made of some `statements`. `shard_by` has the clause of each new table that has one.
+    `examined` has the names of the entries that `NeedsCallers` has asked for.
+    """
 
     statements: Sequence[str]
     before: Objects
     after: Objects
     shard_by: dict[str, tuple[str, ...]]
     is_restore: bool
+    examined: frozenset[str]
 
 
 class SchemaDiff:
-    """Works out what a dry run means for the catalog. The constructor raises NotSupported, BadRequest or
-    NeedsForeignKeys.
+    """Works out what a dry run means for the catalog. The constructor raises NotSupported, BadRequest,
+    NeedsForeignKeys or NeedsCallers.
 
     `before` and `after` map the embedded database's ids to PostgreSQL's descriptions, and `old` and `new` to entries. A
     new entry has the id 0 unless it keeps the rows of an old one. `seq_states` and `empty_tables` are as in
     `DdlRequest`. `unloaded` has the entries that are dropped too, although the embedded database did not have them.
 
     `copied` lists the tables that have to be copied. `relabelled` has those that use an enum with a renamed label, and
-    `constrained` those that use a domain with a new constraint.
+    `constrained` those that use a domain with a new constraint. The keys in an index of the `reindexed` ones change.
     """
 
     def __init__(
@@ -100,7 +113,7 @@ class SchemaDiff:
         empty_tables: list[int],
         unloaded: Sequence[schema.TableDef],
     ) -> None:
-        self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
+        self.statements, self.before, self.after, self._shard_by, self._is_restore, examined = dry_run
         self.names = names
         self._seq_states = seq_states
         self._empty_tables = empty_tables
@@ -120,34 +133,63 @@ class SchemaDiff:
         _refuse_mixed_lifetimes(self.before, self.after)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
-        self._mapped = {id: self._table(id) for id in self.of_kind(EntryKind.TABLE)}
-        self.new = {id: self._entry(id, obj) for id, obj in self.after.items()}
+        self.reindexed: set[str] = set()
+        self._map_entries()
+        self.reindexed = self._with_other_keys(examined) | self._with_other_owner()
+        if self.reindexed:
+            self._map_entries()
         for id in [id for id, old_entry in self.old.items() if old_entry.kind == EntryKind.TABLE]:
             self._require_foreign_keys(id)
-        self._refuse_changed_results(entries)
-        self._refuse_changed_roles()
 
-    def _refuse_changed_roles(self) -> None:
-        """Refuses a new owner for a table with an index whose function depends on the role.
+    def _map_entries(self) -> None:
+        """Makes the `new` entries."""
+        self.copied = []
+        self._mapped = {id: self._table(id) for id in self.of_kind(EntryKind.TABLE)}
+        self.new = {id: self._entry(id, obj) for id, obj in self.after.items()}
 
-        The keys of an index are computed as the owner of its table, so the stored ones would become wrong.
+    def _with_other_owner(self) -> set[str]:
+        """Returns the tables that get a new owner, and have an index whose function depends on the role. The keys of an
+        index are computed as the owner of its table.
         """
-        for id in [] if self._is_restore else self.of_kind(EntryKind.TABLE):
-            if id not in self.old or self.before[id].privileges.owner == self.after[id].privileges.owner:
-                continue
-            for routine in routines.with_stored_results(self._entries, self._entries.indexes(self.old[id])):
-                if _READS_ROLE & routines.names_in(routine.script):
-                    message = f"another owner for {self.old[id].sql_name} while an index uses {routine.sql_name}"
-                    raise NotSupported(f"{message}, which depends on the role: drop that index first")
+        return {
+            id
+            for id in ([] if self._is_restore else self.of_kind(EntryKind.TABLE))
+            if id in self.old and self.before[id].privileges.owner != self.after[id].privileges.owner
+            for routine in routines.with_stored_results(self._entries, self._entries.indexes(self.old[id]))
+            if _READS_ROLE & routines.names_in(routine.script)
+        }
 
-    def _refuse_changed_results(self, entries: Catalog) -> None:
-        """Refuses a change after which the function of an index or a generated column may give other results.
+    def _with_other_keys(self, examined: frozenset[str]) -> set[str]:
+        """Returns the tables that have an index whose function may give other results after the change.
 
-        Loading a row computes its generated columns and index keys again, and must get the stored values.
+        Raises NeedsCallers unless the dry run has `examined` all existing indexes and tables with such a function.
         """
+        remaining, changed = self._changed_routines()
+        callers = [
+            entry
+            for entry in (remaining.by_name.values() if changed else ())
+            if any(routine.name in changed for routine in routines.with_stored_results(remaining, [entry]))
+        ]
+        for caller in callers:
+            if caller.job_id:
+                raise NotSupported("changing a function while an index that calls it is being built: try later")
+            if self._is_restore or caller.kind == EntryKind.TABLE:
+                raise NotSupported(f"changing a function that {caller.sql_name} uses: drop that first")
+        ids = {entry.name: id for id, entry in self.new.items()}
+        existing = [self.old.get(ids[caller.name]) if caller.name in ids else caller for caller in callers]
+        if missing := [caller for caller in existing if caller is not None and caller.name not in examined]:
+            raise NeedsCallers(missing)
+        tables = {self.owner(ids[caller.name]) for caller in callers if caller.kind == EntryKind.INDEX}
+        return tables & self.old.keys()
+
+    def _changed_routines(self) -> tuple[Catalog, set[str]]:
+        """Returns the catalog as it will be, and the names of the routines with stored results that may give other
+        results after the change. Raises NotSupported if such a routine would fail, or could not be loaded.
+        """
+        entries = self._entries
         routine_names = {obj.name for obj in self.after.values() if obj.body}
         if not entries.has_code and not routine_names:
-            return
+            return entries, set()
         # Three things matter: tables and indexes that get a call, objects that a function may use, and new functions
         # that may take over a call.
         altered = [entry for entry in self.new.values() if entry.name in self._altered and not self._is_restore]
@@ -164,24 +206,29 @@ class SchemaDiff:
             [] if self._is_restore else [obj for obj in added if obj.overloads or obj.short_name in old_routine_names]
         )
         if not changed and not overloads and not callers:
-            return
-        # `remaining` is the catalog as it will be after the change.
+            return entries, set()
         replaced = {entry.name for entry in self.old.values()}
         remaining = Catalog(
             0, [*[entry for entry in entries.by_name.values() if entry.name not in replaced], *self.new.values()]
         )
         remaining.database = entries.database
-        for routine in routines.with_stored_results(remaining, callers):
-            for relation in routines.unrecorded_relations(remaining, routine):
-                message = f"an index or a generated column with {routine.sql_name}, whose body names"
-                raise NotSupported(f"{message} the {relation.kind} {relation.sql_name}")
+        with_other_results = set[str]()
         for routine in routines.with_stored_results(remaining, remaining.by_name.values()):
             names = routines.unrecorded_names(routine.script)
             named = {entry.name for catalog in (entries, remaining) for entry in catalog.mentioned(names)}
-            harmful = [old for old, new in changed if _changes_results(routine, names, old.name in named, old, new)]
-            for culprit in harmful + [obj for obj in overloads if obj.name in named]:
-                message = f"changing {culprit.sql_name} while an index or a generated column uses {routine.sql_name}"
-                raise NotSupported(f"{message}: drop that first")
+            for old, new in changed:
+                if _breaks(routine, names, old.name in named, old, new):
+                    message = f"changing {old.sql_name} while an index or a generated column uses {routine.sql_name}"
+                    raise NotSupported(f"{message}, whose body needs it: change that body first")
+            is_overloaded = any(obj.name in named for obj in overloads)
+            if is_overloaded or any(new and _changes_results(routine, old, new) for old, new in changed):
+                with_other_results.add(routine.name)
+        redefined = [remaining.by_name[name] for name in sorted(with_other_results)]
+        for routine in routines.with_stored_results(remaining, callers) + routines.with_called(remaining, redefined):
+            for relation in routines.unrecorded_relations(remaining, routine):
+                message = f"an index or a generated column with {routine.sql_name}, whose body names"
+                raise NotSupported(f"{message} the {relation.kind} {relation.sql_name}")
+        return remaining, with_other_results
 
     def of_kind(self, kind: EntryKind, table: str = "") -> list[str]:
         """Returns the ids of the objects of this kind after the change. With `table`, only those whose `owner` has that
@@ -242,7 +289,7 @@ class SchemaDiff:
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
         parts = [obj for objects in (before, after) for id, obj in objects.items() if id in ids]
         ids |= {str(table) for part in parts for table in part.tables}
-        ids |= self.relabelled | self._users(_changes_plans)
+        ids |= self.relabelled | self.reindexed | self._users(_changes_plans)
         # If a table is copied, the columns of its foreign keys may get other positions.
         copied_ids = {id for id, entry in self.new.items() if not entry.id}
         ids |= {id for id, obj in after.items() if copied_ids.intersection(map(str, obj.tables))}
@@ -381,6 +428,7 @@ class SchemaDiff:
         if (
             self.before[id].filenode != self.after[id].filenode
             or id in self.relabelled
+            or id in self.reindexed  # other writers could not maintain the old keys and the new ones
             or self._changes_indexed_row(id)
             or [previous.positions.get(number) for number in key] != old_key
         ):
@@ -479,24 +527,33 @@ class SchemaDiff:
         return replace(entry, columns=old.columns if old else sequences.COLUMNS)
 
 
-def _changes_results(
-    routine: schema.TableDef, names: set[str], is_named: bool, old: PgObject, new: PgObject | None
-) -> bool:
-    """Returns whether a routine may give other results because an object changes from `old` to `new` (None: it is
-    dropped).
+def _breaks(routine: schema.TableDef, names: set[str], is_named: bool, old: PgObject, new: PgObject | None) -> bool:
+    """Returns whether a routine may fail, because an object changes from `old` to `new` (None: it is dropped).
 
     `names` are those in the routine's body, and the object `is_named` if they may mean it.
     """
-    if new is not None and new.name == routine.name and new.body != old.body:
-        return True
     if new is None or new.name != old.name:
         return is_named or not names.isdisjoint(old.members)
-    if old.kind == EntryKind.TYPE and not old.labels:  # a field may have a new name
-        lost = routines.names_in(old.script.partition(";")[0]) - routines.names_in(new.script.partition(";")[0])
-        return bool(names & lost or (lost and _READS_FIELD_NAMES & routines.names_in(routine.script)))
+    # PostgreSQL cannot list a new label before its commit.
     if old.labels != new.labels and _READS_LABELS & routines.names_in(routine.script):
         return True
-    return any(literal(label) in routine.script for _, label in old.labels.items() - new.labels.items())
+    if any(literal(label) in routine.script for _, label in old.labels.items() - new.labels.items()):
+        return True
+    return not names.isdisjoint(_lost_fields(old, new))
+
+
+def _changes_results(routine: schema.TableDef, old: PgObject, new: PgObject) -> bool:
+    """Returns whether a routine may give other results because an object changes from `old` to `new`."""
+    if new.name == routine.name and new.body != old.body:
+        return True
+    return bool(_lost_fields(old, new) and _READS_FIELD_NAMES & routines.names_in(routine.script))
+
+
+def _lost_fields(old: PgObject, new: PgObject) -> frozenset[str]:
+    """Returns the former names of a composite type's renamed fields."""
+    if old.kind != EntryKind.TYPE or old.labels or old.name != new.name:
+        return frozenset()
+    return routines.names_in(old.script.partition(";")[0]) - routines.names_in(new.script.partition(";")[0])
 
 
 def _renames_label(old: PgObject, new: PgObject) -> bool:

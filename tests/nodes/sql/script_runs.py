@@ -13,6 +13,8 @@ def mismatch(databases: DatabasePair, line: str) -> str:
     sql, _, mark = line.partition(" -- ")
     if mark == "refused":
         return "" if (ours := databases.ours.query(sql)).error == REFUSED else f": it is not refused: {ours}"
+    if mark == "only PostgreSQL":
+        return databases.theirs.query(sql).message
     theirs, ours = databases.query(sql)
     if bool(theirs.error) != (mark == "fails"):
         return f": its mark does not fit PostgreSQL's answer: {theirs}"

@@ -1,7 +1,8 @@
 """Runs each file of scripts/ on PostgreSQL and on the store. Each line is a statement, and must get the same answer.
 
 A statement fails if and only if its line ends with `-- fails`. The rows of a statement with ORDER BY must have the same
-order. If a line ends with `-- refused`, only the store gets it, and must refuse it.
+order. If a line ends with `-- refused`, only the store gets it, and must refuse it. The store does not get
+one that ends with `-- only PostgreSQL`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ LONG_SCRIPTS = (
     "disabled_keys",
     "extensions",
     "hidden_dependencies",
+    "changed_functions",
 )
 
 

@@ -1,0 +1,57 @@
+"""Runs some files of scripts/ in SQL sessions, as a role that has nothing but CREATE on the schema."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from tests.nodes.sql.differential import DatabasePair, PostgresClient, database_pair
+from tests.nodes.sql.script_runs import mismatch
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def admins():
+    """Has its own node, because an SQL server leaves its tables and roles there."""
+    with database_pair() as databases:
+        ours = PostgresClient(make_conninfo(**databases.ours.sql_server().options("admin")))
+        with ours.connection:
+            sessions = DatabasePair(databases.theirs, ours)
+            sessions.run("CREATE ROLE script_runner")
+            yield sessions
+
+
+@pytest.fixture
+def sessions(admins):
+    admins.run("GRANT USAGE, CREATE ON SCHEMA public TO script_runner")
+    admins.run("SET ROLE script_runner")
+    yield admins
+    for sql in ("ROLLBACK", "RESET ROLE", "RESET ALL", "DROP SCHEMA public CASCADE", "CREATE SCHEMA public"):
+        admins.run(sql)
+
+
+@pytest.mark.parametrize("name", ["changed_functions"])
+def test_a_script_gets_the_answers_of_postgresql(sessions, name):
+    script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
+    lines = [line for line in script.splitlines() if not line.startswith("--")]
+    found = [line + diff for line in lines if (diff := mismatch(sessions, line))]
+    assert not found, "\n".join(found)
+
+
+def test_no_change_of_a_function_leaves_duplicates_or_rebuilds_the_index_of_another_role(sessions):
+    define = "CREATE OR REPLACE FUNCTION span(n int) RETURNS int4range IMMUTABLE RETURN int4range(n, n + {})".format
+    for sql in (
+        define(1),
+        "CREATE TABLE spans (n int, EXCLUDE USING gist (span(n) WITH &&))",
+        "INSERT INTO spans VALUES (1), (3)",
+    ):
+        sessions.run(sql)
+    assert sessions.ours.query(define(3)).error == "23P01"
+    sessions.run(define(2))
+    assert sessions.ours.query("INSERT INTO spans VALUES (4)").error == "23P01"
+    for sql in ("RESET ROLE", "ALTER TABLE spans OWNER TO CURRENT_USER", "SET ROLE script_runner"):
+        sessions.run(sql)
+    assert "of another role" in sessions.ours.query(define(1)).message
