@@ -33,7 +33,7 @@ from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart, with_restarts
+from nodes.gateway.failures.restarts import Prepare, Reason, Restart, with_restarts
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
@@ -287,6 +287,7 @@ class LockingAccess(ShardAccess):
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
+        self._starts_over = False  # the next run of the statement has none of its locks
         self._awaited_shard = ""  # where the running statement has given way in a deadlock, or ""
         self._is_in_statement = False
         self.snapshot: SnapshotAccess | None = None  # the one that the running statement searches (isolation.py)
@@ -362,16 +363,17 @@ class LockingAccess(ShardAccess):
             return await self._step(parts, deadline)
         return await self.as_statement(partial(self._step, parts, deadline), deadline)
 
-    async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
-        """Runs `work` as one statement, and again whenever it must release its locks to break a deadlock, or needs the
-        buffered entries.
+    async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int, prepare: Prepare | None = None) -> T:
+        """Runs `work` as one statement, and again whenever `start_over` allows that.
 
-        So `work` must undo its steps when it fails, and keep nothing that it has read.
+        So `work` must undo its steps when it fails, and keep nothing that it has read. A `StatementRun` mends further
+        failures, so it passes its own `prepare`.
         """
+        self._starts_over = True
         self._awaited_shard = ""
         try:
             return await with_restarts(
-                partial(self._run_statement, work, deadline), partial(self._prepare_restart, deadline)
+                partial(self._run_statement, work, deadline), prepare or partial(self.start_over, deadline)
             )
         finally:
             self._is_in_statement = False
@@ -399,24 +401,30 @@ class LockingAccess(ShardAccess):
             self._is_in_statement = False
 
     async def _run_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
-        self._is_in_statement = True
-        self.session.begin_statement()
-        self.statement_locks.clear()
-        # After giving way, it first waits for the contested locks, so that the winner of the deadlock goes first.
-        if self._awaited_shard:
-            await self._step({self._awaited_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
+        if self._starts_over:
+            self._starts_over = False
+            self._is_in_statement = True
+            self.session.begin_statement()
+            self.statement_locks.clear()
+            # After giving way, it first waits for the contested locks, so that the winner of the deadlock goes first.
+            if self._awaited_shard:
+                await self._step({self._awaited_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
         return await work()
 
-    async def _prepare_restart(self, deadline: int, reason: Reason, failure: Exception) -> bool:
-        """Makes the statement's next run ready, and returns whether there should be one (see `with_restarts`)."""
+    async def start_over(self, deadline: int, reason: Reason, failure: Exception) -> bool:
+        """Releases a statement's locks to break a deadlock, or writes the buffered entries that it needs.
+
+        Returns False if it has failed for another reason (see `with_restarts`).
+        """
         if reason is Reason.BUFFERED_ENTRIES:
             await self.flush(deadline)
             self._awaited_shard = ""
-            return True
-        if reason is not Reason.GAVE_WAY:
+        elif reason is Reason.GAVE_WAY:
+            self._awaited_shard = self.session.blocked_at
+            await self.release_statement(deadline)
+        else:
             return False
-        self._awaited_shard = self.session.blocked_at
-        await self.release_statement(deadline)
+        self._starts_over = True
         return True
 
     async def release_statement(self, deadline: int) -> None:

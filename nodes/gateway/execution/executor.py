@@ -33,6 +33,7 @@ from itertools import groupby
 from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.core.limits import MAX_BYTES
 from nodes.gateway.execution import explain, isolation
@@ -63,7 +64,7 @@ from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart, as_writes, in_pages, with_restarts
+from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import SelectWrites, stopped_statement
@@ -93,7 +94,8 @@ Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]
 class StatementRun:
     """Takes the statements of one call through a transaction, for `user` and until the tick `deadline`.
 
-    It owns their plans, their way to search and their snapshot, and restarts them whenever one of these must change.
+    It owns their plans, their locks, their way to search and their snapshot. `_prepare_restart` decides on every
+    restart that the transaction outlasts.
     """
 
     def __init__(self, gateway: Services, access: LockingAccess, user: int, deadline: int) -> None:
@@ -102,6 +104,7 @@ class StatementRun:
         self._user = user
         self._deadline = deadline
         self._executor = Executor(gateway, access, user, deadline)
+        self._given: tuple[list[Statement], list[BoundStatement]] = [], []  # the caller's statements and plans
         self._statements: list[Statement] = []
         self._bound_statements: list[BoundStatement] = []  # empty until they are planned
         self._search: Search | None = None  # how the next run finds its rows; None until that is chosen
@@ -128,12 +131,11 @@ class StatementRun:
         access.note_context(first.context)
         executor.running = first
         executor.may_replay = replay is not None and len(statements) == 1
-        run_once = partial(self._run_once, now_us, on_planned)
         try:
             if first.fires_triggers:
                 return [await self.fire_triggers(first)]
-            work = partial(self._from_start, run_once, statements, bound_statements or [])
-            results: Results = await access.as_statement(work, self._deadline)
+            self._given = statements, bound_statements or []
+            results: Results = await self._with_restarts(partial(self._run_once, now_us, on_planned))
         except NotSupported as error:
             failure = error
         else:
@@ -146,16 +148,16 @@ class StatementRun:
             await access.release_statement(self._deadline)
         raise failure
 
-    async def _from_start(
-        self, run_once: Callable[[], Awaitable[T]], statements: list[Statement], bound_statements: list[BoundStatement]
-    ) -> T:
-        """Calls `run_once` until no restart follows. After a deadlock, `as_statement` calls this again."""
-        self._statements = statements
-        self._bound_statements = bound_statements
+    def _with_restarts(self, run_once: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        self._reset()
+        return self._access.as_statement(run_once, self._deadline, self._prepare_restart)
+
+    def _reset(self) -> None:
+        """Forgets all that earlier runs have found out."""
+        self._statements, self._bound_statements = self._given
         self._search = None
         self._abandoned = []
         self._outdated_snapshots = 0
-        return await with_restarts(run_once, self._prepare_restart)
 
     async def _run_once(self, now_us: int, on_planned: OnPlanned | None) -> Results:
         """Plans the statements if necessary, and evaluates them in their way to search."""
@@ -184,6 +186,9 @@ class StatementRun:
         """Makes the next run ready, and returns whether there should be one (see `with_restarts`)."""
         access = self._access
         search = self._search
+        if await access.start_over(self._deadline, reason, failure):  # after a deadlock, or for buffered entries
+            self._reset()
+            return True
         if reason is Reason.ROW_CHANGED:
             if search is not Search.IN_SNAPSHOT or access.repeatable_ts:
                 return False
@@ -269,11 +274,9 @@ class StatementRun:
 
     async def fire_triggers(self, running: Statement | None) -> Result:
         """Fires all deferred triggers as one statement, with the session and the isolation level of `running`."""
-        work = partial(self._from_start, partial(self._fire_once, running), [], [])
+        firing = partial(self._with_restarts, partial(self._fire_once, running))
         try:
-            fired: Result = await across_splits(
-                self._gateway.host, partial(self._access.as_statement, work, self._deadline)
-            )
+            fired: Result = await across_splits(self._gateway.host, firing)
         except StalePlan:
             raise table_changed() from None
         return fired
@@ -297,7 +300,7 @@ def revised_statements(
     take room in the row.
     """
     if isinstance(failure, SelectWrites):
-        return as_writes(statements, failure)
+        return mark_as_writes([replace(statement) for statement in statements], failure)
     if reason is not Reason.TOO_LARGE:
         return None
     if isinstance(failure, StoreError):

@@ -1,9 +1,15 @@
 """Runs a statement again after a failure that can be mended. `Reason` lists these (docs/architecture/sql.md#restarts).
 
-Something must change before the next run, and the *owner* of that thing calls `with_restarts`. A session owns its
-advisory locks, a request its plan and its attempt, a transaction its locks, and a `StatementRun` in it the plan, the
-search and the snapshot. These loops are nested. A failure that one owner declines goes on to the next, and at last to
-the client.
+Something must change before the next run, and the *owner* of that thing decides. A failure that one owner declines goes
+on to the next, and at last to the client:
+
+| owner | changes |
+|---|---|
+| `StatementRun`, in a transaction | the plan, the locks, the search and the snapshot of a statement |
+| `OneShotRequest` | the attempt, or the plan of a request that has no steps |
+| a session's `Requester` | nothing: it waits for a transient error to pass |
+| `SessionRunner` | the advisory locks, and the rows of statistics views |
+| `AutoRetry` | the whole implicit transaction of a session |
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """
@@ -108,15 +114,11 @@ def in_pages(statements: list[Statement]) -> list[Statement]:
     return [replace(statement, in_pages=True) for statement in statements]
 
 
-def as_writes(statements: list[Statement], error: SelectWrites) -> list[Statement]:
-    """Works like `mark_as_writes`, but returns copies."""
-    writes = [replace(statement) for statement in statements]
-    mark_as_writes(writes, error)
-    return writes
-
-
-def mark_as_writes(statements: list[Statement], error: SelectWrites) -> None:
-    """Makes the statements count as writes. The one that has raised `error` will draw the same random values again."""
+def mark_as_writes(statements: list[Statement], error: SelectWrites) -> list[Statement]:
+    """Makes the statements count as writes, and returns them. The one that has raised `error` will draw the same random
+    values again.
+    """
     for statement in statements:
         statement.writes = True
     statements[max(0, error.info.statement)].random_seed = error.seed
+    return statements

@@ -164,12 +164,8 @@ class SessionRunner:
             fetch = partial(self._transactions.run_step, block, command)
         else:
             scope = self._scope_of(block)
-            fetch = partial(self._run_one_shot, scope, command)
-            # A SELECT outside a block may turn out to write, through a function.
-            if command.kind == CommandKind.READ and not scope.is_read_only:
-                may_use_key = self._settings[guc.IDEMPOTENCY_KEY] != "" and not command.locks_rows
-                run = self._run_keyed_select if may_use_key else self._run_select
-                fetch = partial(run, scope, command)
+            may_turn_into_write = command.kind == CommandKind.READ and not scope.is_read_only
+            fetch = partial(self._run_select if may_turn_into_write else self._run_one_shot, scope, command)
         shard = self._settings[guc.SHARD] if command.may_read_tables else ""
         if shard:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
@@ -200,35 +196,44 @@ class SessionRunner:
         page = await self._fetch(command, fetch, paged)
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
-    def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> Awaitable[list[Result]]:
-        """Runs a SELECT outside a block.
+    async def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
+        """Runs a SELECT outside a block. It is tried as a read, but may turn out to write or lock, as in a function.
 
-        If it writes or locks, it gets an interactive transaction. A one-shot request would commit before the rows are
-        sent, and sending them can still fail.
+        It then gets an interactive transaction. A one-shot request would commit before the rows are sent, and sending
+        them can still fail. Only a write under an idempotency key is one, because its client can repeat it.
         """
-        if statement.writes or command.locks_rows:
-            return self._transactions.run_step(self._transactions.current_block(), command, statement)
-        return self._run_one_shot(scope, command, statement)
+        key = "" if command.locks_rows else self._settings[guc.IDEMPOTENCY_KEY]
+        if not (statement.writes or command.locks_rows):
+            try:
+                if key and statement.page is None:
+                    return await self._read_under_key(key, scope, command, statement)
+                return await self._run_one_shot(scope, command, statement)
+            except SelectWrites as error:
+                if key and isinstance(error, SelectLocks):  # it locks through a view; the key stays for the next write
+                    key = ""
+                elif statement.page is not None:
+                    raise
+                else:
+                    mark_as_writes([statement], error)
+        if key:
+            return await self._write(Request([statement], self._settings.timeout_ms), [command])
+        return await self._transactions.run_step(self._transactions.current_block(), command, statement)
 
-    async def _run_keyed_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
-        """Runs a SELECT outside a block, while the session has an idempotency key for its next write.
+    async def _read_under_key(
+        self, key: str, scope: ReadScope, command: SqlCommand, statement: Statement
+    ) -> list[Result]:
+        """Tries a SELECT as a read, while the session has an idempotency key for its next write.
 
         The SELECT may repeat one whose function has written under this key. Because of that write, the function may
         only read this time, or fail. So in both cases this asks whether the key has committed. If it has, the SELECT is
         sent as a write under the key, which returns the earlier request's answer.
         """
-        if statement.writes:
-            return await self._write(Request([statement], self._settings.timeout_ms), [command])
         outcome: list[Result] | BadRequest
         try:
             outcome = await self._run_one_shot(scope, command, statement)
         except BadRequest as error:
             outcome = error
-        if isinstance(outcome, SelectLocks):  # it locks rows through a view; the key stays for the next write
-            return await self._transactions.run_step(self._transactions.current_block(), command, statement)
-        if isinstance(outcome, SelectWrites):  # `_prepare_restart` marks it as a write, and it runs again
-            raise outcome
-        if (key := self._settings[guc.IDEMPOTENCY_KEY]) and statement.page is None:
+        if not isinstance(outcome, SelectWrites):
             with suppress(NotFound, KeyReused):
                 if (await self._transactions.requester.status(key, fence=False)).state == TxnState.COMMITTED:
                     return await self._write(Request([statement], self._settings.timeout_ms), [command])
@@ -448,13 +453,9 @@ class SessionRunner:
     async def _prepare_restart(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
         """Returns whether the statements should run again, and makes them ready for that.
 
-        They run again as writes if a SELECT has turned out to write, or after the advisory lock at which one has
-        stopped was reserved, or with the rows of the statistics view at which one has stopped.
+        One of them must have stopped at an advisory lock, which this reserves, or at a statistics view, whose rows this
+        fetches.
         """
-        first = statements[0]
-        if isinstance(failure, SelectWrites) and not (first.writes or first.page or self._transactions.is_read_only):
-            mark_as_writes(statements, failure)
-            return True
         if not isinstance(failure, StoreError) or (stopped := stopped_statement(failure.info)) is None:
             return False
         if stopped.needs_lock:
