@@ -9,11 +9,13 @@ See docs/architecture/sql.md#pushdown.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 
 import apsw
 
 from nodes.sql.fragments import ShardRows
 from nodes.sql.plan import MATCHES, BoundStatement, MergePlan
+from nodes.sql.pushdown.planner import GATHERED
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.sql.values.functions import close_scratch_connection, scratch_connection
 from nodes.sql.values.text_format import format_rows
@@ -22,6 +24,8 @@ from nodes.storage.sqlite.connection import collect_rows
 from txstore.errors import ExpectationFailed, StoreError, TooLarge, internal_error
 from txstore.protocol.quoting import quote
 from txstore.protocol.requests import Result, Value
+
+MAX_COLUMNS = 2_000  # of a table in SQLite
 
 
 def results_of(bound_statements: Sequence[BoundStatement], rows: dict[str, list[ShardRows]]) -> list[Result]:
@@ -105,21 +109,39 @@ def _concatenate(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value
 
 
 def _query(plan: MergePlan, rows: dict[int, ShardRows]) -> list[list[Value]]:
-    """Runs the plan's remaining query over the rows of all shards."""
+    """Runs the plan's remaining query over the rows of all shards.
+
+    Its table stays for later merges, because after any change of the schema SQLite prepares all statements again.
+    """
     connection = scratch_connection()
-    names = ", ".join(quote(name) for name in plan.names)
-    placeholders = ", ".join("?" * len(plan.names))
+    create, insert, with_clause = _staging(plan.names)
     cursor = connection.cursor()
     try:
-        connection.execute(f"CREATE TABLE gathered ({names})")
-        all_rows = [row for shard in sorted(rows) for row in rows[shard].rows]
-        connection.executemany(f"INSERT INTO gathered VALUES ({placeholders})", all_rows)
-        return collect_rows(cursor.execute(plan.sql, tuple(plan.params)))
+        connection.execute(create)
+        connection.execute("BEGIN")
+        connection.executemany(insert, [row for shard in sorted(rows) for row in rows[shard].rows])
+        return collect_rows(cursor.execute(with_clause + plan.sql, tuple(plan.params)))
     except apsw.NoMemError as error:  # a worker process limits SQLite's memory
         raise TooLarge("the statement needs too much memory to merge the rows of its shards: ask for less") from error
     finally:
         cursor.close(True)  # a result that is too large is not read to its end
         try:
-            connection.execute("DROP TABLE gathered")
-        except apsw.Error:  # that needs memory too, and a table that stayed would fail every later merge
+            connection.execute("ROLLBACK")
+        except apsw.Error:  # that needs memory too, and rows that stayed would be part of a later merge
             close_scratch_connection()
+
+
+@lru_cache(maxsize=256)
+def _staging(names: tuple[str, ...]) -> tuple[str, str, str]:
+    """Returns the statements that create and fill a table for rows with these columns, and the clause that names it.
+
+    The table's width is a power of two, so that a few tables serve all plans.
+    """
+    width = min(1 << len(names).bit_length(), MAX_COLUMNS)
+    columns = [f"c{position}" for position in range(width)]
+    used = ", ".join(columns[: len(names)])
+    return (
+        f"CREATE TABLE IF NOT EXISTS rows{width} ({', '.join(columns)})",
+        f"INSERT INTO rows{width} ({used}) VALUES ({', '.join('?' * len(names))})",
+        f"WITH {GATHERED} ({', '.join(map(quote, names))}) AS (SELECT {used} FROM rows{width}) ",
+    )

@@ -53,11 +53,7 @@ FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError
 
 @cache
 def _connection() -> apsw.Connection:
-    """Returns the connection for inline plans.
-
-    It is not `functions.scratch_connection`, where each merge creates a table, after which SQLite prepares all
-    statements again.
-    """
+    """Returns the connection for inline plans, whose limits are stricter than those of `scratch_connection`."""
     connection = apsw.Connection(":memory:", statementcachesize=256)
     # A query's plan must not depend on its parameters, or else SQLite would prepare it again for other values.
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
