@@ -8,7 +8,7 @@ by page (`revised_statements` in nodes/gateway/execution/executor.py).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.images import Image
@@ -35,6 +35,18 @@ STATEMENT_TIMEOUT = TooLarge(
 def may_run_inline(fragments: Sequence[Fragment]) -> bool:
     """Returns whether to try the event loop first, because there are few fragments and all use keys."""
     return is_small_batch(fragments) and all(fragment.point or fragment.is_narrow for fragment in fragments)
+
+
+def scans_few_rows(fragments: Sequence[Fragment], is_small: Callable[[int], bool]) -> bool:
+    """Returns whether the fragments have only a few scans, all of tables whose id `is_small`. The event loop tries
+    these too, because a worker costs more than such a scan.
+    """
+    scans = [fragment for fragment in fragments if not (fragment.point or fragment.is_narrow)]
+    if not 0 < len(scans) <= MAX_INLINE_SCANS or not is_small_batch(fragments):
+        return False
+    if any(scan.ddl is not None or scan.since is not None or scan.versions is not None for scan in scans):
+        return False
+    return all(is_small(table) for scan in scans for table, _ in scan.tables)
 
 
 def budget_ms(fragments: Sequence[Fragment]) -> float:

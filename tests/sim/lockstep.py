@@ -19,6 +19,7 @@ from nodes.constants import Constants
 from nodes.messages import SplitRequest, peer_codec
 from nodes.sql.shard_map import ShardMap
 from tests.sim.env.cluster import NODES, SimCluster, SimProcess
+from tests.sim.env.stores import SimEngine
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.workloads.operations import as_received
 from txstore.errors import StoreError
@@ -143,6 +144,7 @@ def lockstep(*setup: str, nodes: int = 3, shards: int = 2, **constants: int) -> 
     initial = tuple(range(1, nodes + 1))
     with (
         patch.object(SimProcess, "later", lambda self, delay, callback: later(self, 0, callback)),
+        patch.object(SimEngine, "has_quick_scans", True),
         closing(
             LockstepCluster(7, shards, lambda process: None, constants=Constants(**constants), initial=initial)
         ) as cluster,

@@ -12,7 +12,8 @@ timestamp is already applied there, or is in flight and holds its locks.
 *Invariant*: a replica is read at `ts` only under a read index for `ts` or a later timestamp, when it has applied that
 slot, and if the read conflicts with none of those locks. In every other case the caller asks the leader.
 
-*Left out*: scans, which the leaders run in parallel. See Ongaro's dissertation, section 6.4, on reads at followers.
+*Left out*: scans of large tables, which the leaders run in parallel. See Ongaro's dissertation, section 6.4, on reads
+at followers.
 """
 
 from __future__ import annotations
@@ -23,7 +24,6 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.core.host import GATEWAY
-from nodes.core.limits import may_run_inline
 from nodes.core.locks import CONFLICT, JOIN, MODES, Mode, Resource
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import LeaderState, ReadIndexRequest, ReadIndexResponse
@@ -196,7 +196,7 @@ class LocalReads:
     def read(self, shard: str, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Reads the local replica at `ts`. Returns the encoded rows, or None if the leader must be asked."""
         index = self._index_for(shard, ts)
-        if index is None or not may_run_inline(fragments) or index.conflicts_with(fragments):
+        if index is None or index.conflicts_with(fragments):
             return None
         return self._host.read_replica(shard, index.chosen, fragments, ts)
 

@@ -222,7 +222,7 @@ class LeaderRead:
 
     def _read_nearest(self, shard: str) -> None:
         """Reads the local replica if a read index allows that, and asks the leader otherwise."""
-        if self._local is not None and may_run_inline(self._parts[shard].fragments):
+        if self._local is not None:
             self._local.wait_for_index(shard, self._request_id, self._ts, partial(self._read_now, shard))
         else:
             self._read_now(shard)

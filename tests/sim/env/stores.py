@@ -19,7 +19,8 @@ from typing import Any
 import apsw
 
 from nodes.core.engine import Store, StoreBlocked
-from nodes.sql.time_budget import LOOP_BUDGET
+from nodes.sql.fragments import Fragment, ShardRows
+from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.storage.sqlite.child import ChildEngine
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -255,7 +256,14 @@ class _SimStore(SqliteStore):
 
 
 class SimEngine(_SimStore, SqliteEngine):
-    pass
+    """Without `has_quick_scans`, each scan exceeds its budget, so that small tables meet the delays of workers too."""
+
+    has_quick_scans = False
+
+    def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
+        if budget_ms and not (fragment.point or fragment.is_narrow or self.has_quick_scans):
+            raise BudgetExceeded
+        return super().read(fragment, ts, budget_ms)
 
 
 class SimDecisionStore(_SimStore, SqliteDecisions):

@@ -116,25 +116,15 @@ class StatementRunner:
 
     def _try_inline(self, fragments: Sequence[Fragment], staged: Sequence[Image], may_scan: bool) -> Evaluation | None:
         """Tries the event loop. If a worker is needed, flushes the store for it and returns None."""
+        is_small = self._state.engine.is_small
         try:
-            if limits.may_run_inline(fragments) or (may_scan and self._scans_few_rows(fragments)):
+            if limits.may_run_inline(fragments) or (may_scan and limits.scans_few_rows(fragments, is_small)):
                 with suppress(BudgetExceeded):
                     return self._state.evaluate(fragments, staged, limits.budget_ms(fragments))
             self._state.flush()
         except StoreBlocked as error:
             return Evaluation([], [], error.info)
         return None
-
-    def _scans_few_rows(self, fragments: Sequence[Fragment]) -> bool:
-        """Returns whether the fragments have only a few scans, all of small tables. An application's tests scan tiny
-        tables within transactions, which a worker would have to copy first.
-        """
-        scans = [fragment for fragment in fragments if not (fragment.point or fragment.is_narrow)]
-        if not 0 < len(scans) <= limits.MAX_INLINE_SCANS or any(fragment.ddl is not None for fragment in scans):
-            return False
-        return limits.is_small_batch(fragments) and all(
-            self._state.engine.is_small(table) for fragment in scans for table, _ in fragment.tables
-        )
 
     def _on_evaluated(
         self, active: ActiveTxn, restored: list[Write], evaluation: Evaluation, row_locks: LockList

@@ -23,7 +23,7 @@ import msgspec
 
 from nodes.core.engine import StoreBlocked
 from nodes.core.host import GATEWAY, Host
-from nodes.core.limits import INLINE_BUDGET_MS, may_run_inline
+from nodes.core.limits import INLINE_BUDGET_MS, may_run_inline, scans_few_rows
 from nodes.core.locks import CONFLICT, MODES, Mode
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import (
@@ -283,8 +283,9 @@ class LocalReader:
     """A replica reads its own store at a timestamp, and sends the rows to the gateway.
 
     The leader reads when `LeaderReads` allows it. A replica may read at a timestamp that is *closed* as of a slot that
-    it has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by keys are
-    tried at once on the event loop, so they do not queue behind a long read. A worker process runs all others.
+    it has applied, because the log up to that slot contains every commit at or below the timestamp. Reads by keys and
+    scans of small tables are tried at once on the event loop, so they do not queue behind a long read. A worker process
+    runs all others.
 
     *Invariants*: a read uses the table definition that was valid at its timestamp. A read with another definition, or
     below the horizon (`SnapshotTooOld`), is refused, and is never answered with rows missing. See
@@ -310,8 +311,8 @@ class LocalReader:
         """Reads at `message.ts` and answers the gateway. The caller has made sure that all commits to these rows up to
         that timestamp are applied.
         """
-        is_inline = may_run_inline(message.fragments)
         try:
+            is_inline = self._suits_loop(message.fragments)
             if is_inline:
                 self.state.flush_for(message.fragments)
             else:
@@ -348,12 +349,17 @@ class LocalReader:
     def try_inline(self, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Reads on the event loop. Returns None for any failure, which an ordinary read will then handle."""
         try:
+            if not self._suits_loop(fragments):
+                return None
             self.state.flush_for(fragments)
             if self._stale_version(fragments, ts) is not None:
                 return None
             return ReadRows(fragments, ts).run(self.state.engine, INLINE_BUDGET_MS)
         except StoreError, BudgetExceeded:
             return None
+
+    def _suits_loop(self, fragments: list[Fragment]) -> bool:
+        return may_run_inline(fragments) or scans_few_rows(fragments, self.state.engine.is_small)
 
     def _stale_version(self, fragments: list[Fragment], ts: int) -> int | None:
         """Returns the version (0: missing) of a table that does not fit the plan, or None. Raises SnapshotTooOld, or

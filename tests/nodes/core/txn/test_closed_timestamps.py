@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import apsw
 import msgspec
 import pytest
 
+from nodes.core import limits
 from nodes.core.engine import StoreBlocked
 from nodes.core.txn.entries import AdvanceWatermarks, CommitTxn, encode
 from nodes.core.txn.messages import (
@@ -188,6 +189,7 @@ def test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_new
     assert read(follower, 99, slot, newer) == [[[1, 90]]]
 
 
+@patch.object(limits, "MAX_INLINE_SCANS", 0)  # the table counts as large
 def test_a_read_whose_history_is_pruned_while_it_waits_for_a_worker_is_refused() -> None:
     leader = prepared(min_commit_ts=80)
     slot = leader.slot
@@ -207,6 +209,7 @@ def test_a_read_whose_history_is_pruned_while_it_waits_for_a_worker_is_refused()
 
 
 @pytest.mark.parametrize("fault", ["replaced", "blocked"])
+@patch.object(limits, "MAX_INLINE_SCANS", 0)  # the table counts as large
 def test_a_follower_refuses_rows_from_a_file_that_it_cannot_check(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     leader = prepared(min_commit_ts=80)
     follower = follower_of(leader, leader.slot)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import msgspec
 import pytest
 
+from nodes.core import limits
 from nodes.core.txn.entries import AdvanceWatermarks, encode
 from nodes.core.txn.messages import (
     CatalogVersionRequest,
@@ -231,6 +234,7 @@ def test_o13_a_new_leader_also_refuses_a_pruned_snapshot() -> None:
         assert read(leader, 120) == [[[1, 90]]]
 
 
+@patch.object(limits, "MAX_INLINE_SCANS", 0)  # the table counts as large
 def test_a_repeated_message_does_not_restart_a_long_read() -> None:
     shard = ShardReplica()
     scan = msgspec.structs.replace(select(1), point=False)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import random
 from itertools import pairwise
+from unittest.mock import patch
 
 import msgspec
 import pytest
 
+from nodes.core import limits
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.entry import Entry
 from nodes.core.locks import Mode
@@ -165,6 +167,7 @@ def test_a_read_of_a_key_prefix_flushes_only_for_a_change_below_that_prefix() ->
         assert (shard.engine.applied == shard.machine.state.applied) == flushes
 
 
+@patch.object(limits, "MAX_INLINE_SCANS", 0)  # the table counts as large
 def test_a_blocked_store_refuses_reads_and_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     def blocked() -> None:
         raise StoreBlocked("database or disk is full")
