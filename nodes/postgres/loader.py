@@ -28,9 +28,10 @@ from nodes.postgres.client.prepared import Command
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.gather.unused_columns import filler_of
 from nodes.sql.plan import IndexedTable
 from nodes.sql.routines import has_index_with_code, has_triggers, is_checked_by_routine
-from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, EntryKind, TableDef
+from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TEXT, ColumnDef, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
 from nodes.sql.values.types import may_be_unreadable
@@ -141,16 +142,23 @@ def copy_in(
     runs_code: bool = False,
     enter_sql: str = "",
     analyses: bool = True,
+    projection: tuple[int, ...] = (),
 ) -> tuple[str, bytes]:
     """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table
     itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`.
 
     If an index or a generated column `runs_code`, that runs as the table's owner. A COPY that also computes defaults
-    needs `enter_sql`, and a role that may insert. A caller that only reads all rows back needs no `analyses`."""
+    needs `enter_sql`, and a role that may insert. A caller that only reads all rows back needs no `analyses`. If
+    `projection` has positions, the other columns get their fillers (nodes/sql/gather/unused_columns.py)."""
     if names is None:
         names = {position: table.columns[position].name for position in table.loaded_columns}
     sql_name = sql_name or table.sql_name
-    printed = [_printed(table.columns[position].type, [row[position] for row in rows]) for position in names]
+    printed = [
+        _printed(table.columns[position].type, [row[position] for row in rows])
+        if not projection or position in projection
+        else _printed(TEXT, [filler_of(table.columns[position])]) * len(rows)
+        for position in names
+    ]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; {analyze_sql(sql_name)}" if analyses and len(rows) > ANALYSED_ROWS else ""
@@ -184,29 +192,42 @@ def takes_inserts(entries: Catalog, table: TableDef) -> bool:
     return not is_checked_by_routine(entries, table) and not has_index_with_code(entries, table)
 
 
-def insert_rows(table: TableDef, rows: Sequence[Row]) -> Command:
+def insert_rows(table: TableDef, rows: Sequence[Row], projection: tuple[int, ...] = ()) -> Command:
     """Returns the command that fills in the rows. The table must be one that `takes_inserts`.
 
     Its parameter is an array of the table's row type. So the values pass the same input functions as with COPY.
+    `projection` is as in `copy_in`.
     """
-    sql, fields = _insertion(table)
+    sql, record, fields = _insertion(table, projection)
     records = [
-        ",".join(["" if (value := row[position]) is None else to_field(value) for position, to_field in fields])
+        record % tuple(["" if (value := row[position]) is None else to_field(value) for position, to_field in fields])
         for row in rows
     ]
     return Command(sql, ('{"(' + ')","('.join(records) + ')"}',))
 
 
 @lru_cache(maxsize=MAX_CACHED_TABLES)
-def _insertion(table: TableDef) -> tuple[str, list[tuple[int, Callable[[Value], str]]]]:
-    """Returns the statement of `insert_rows`, and the position and the printer of each field of its records."""
-    loaded = table.loaded_columns
-    columns = ", ".join([quote(table.columns[position].name) for position in loaded])
+def _insertion(
+    table: TableDef, projection: tuple[int, ...]
+) -> tuple[str, str, list[tuple[int, Callable[[Value], str]]]]:
+    """Returns the statement of `insert_rows`, the format of a record, and the position and the printer of each field
+    that has a value.
+    """
+    columns = {position: table.columns[position] for position in table.loaded_columns}
+    sent = [position for position in columns if not projection or position in projection]
+    names = ", ".join([quote(column.name) for column in columns.values()])
+    items = [quote(column.name) if position in sent else _filler_sql(column) for position, column in columns.items()]
     # Without its schema, the type of a table such as `line` would be the built-in one.
     row_type = table.sql_name if len(tokenize(table.sql_name)) > 1 else f"public.{table.sql_name}"
-    rows = f"SELECT {columns} FROM pg_catalog.unnest($1::{row_type}[])"
-    fields = [(at, _field_printer(table.columns[at].type) if at in loaded else _as_null) for at in table.visible]
-    return f"INSERT INTO {table.sql_name} ({columns}) OVERRIDING SYSTEM VALUE {rows}", fields
+    rows = f"SELECT {', '.join(items)} FROM pg_catalog.unnest($1::{row_type}[])"
+    record = ",".join(["%s" if position in sent else "" for position in table.visible])
+    fields = [(position, _field_printer(columns[position].type)) for position in sent]
+    return f"INSERT INTO {table.sql_name} ({names}) OVERRIDING SYSTEM VALUE {rows}", record, fields
+
+
+def _filler_sql(column: ColumnDef) -> str:
+    filler = filler_of(column)
+    return "NULL" if filler is None else quote_literal(filler)
 
 
 def _field_printer(type: str) -> Callable[[Value], str]:
@@ -216,10 +237,6 @@ def _field_printer(type: str) -> Callable[[Value], str]:
         return to_text
     # The record doubles backslashes and quotes, and the array puts a backslash before each of these.
     return lambda value: '\\"' + to_text(value).replace("\\", "\\\\\\\\").replace('"', '\\"\\"') + '\\"'
-
-
-def _as_null(value: Value) -> str:
-    return ""
 
 
 def _needs_no_escapes(type: str) -> bool:

@@ -53,7 +53,7 @@ _MAX = (1 << 63) - 1  # the largest LIMIT that the engine takes
 _NATIVE_ARRAYS = frozenset([f"{name}[]" for name in types.NATIVE.values()])
 
 
-@lru_cache(maxsize=128)
+@lru_cache(maxsize=2_048)
 def column_list(table: TableDef) -> str:
     """Returns the engine's names of all columns, including hidden ones, separated by commas."""
     return ", ".join([column.sql for column in table.columns])
@@ -158,6 +158,19 @@ class KeyLocator:
         else:
             shard_key = self.encode_shard([values[position] for position in self.shard_at])
         return path, shards.shard_of(keys.slot_of(shard_key))
+
+    def group(
+        self, prefixes: list[tuple[Value, ...]], shards: ShardMap
+    ) -> dict[int, tuple[list[tuple[Value, ...]], list[list[bytes]]]]:
+        """Maps the number of each shard to those of the key prefixes that it has, and to their paths."""
+        by_shard: dict[int, tuple[list[tuple[Value, ...]], list[list[bytes]]]] = {}
+        for prefix in prefixes:
+            path, shard = self.locate(prefix, shards)
+            if shard not in by_shard:
+                by_shard[shard] = [], []
+            by_shard[shard][0].append(prefix)
+            by_shard[shard][1].append(path)
+        return by_shard
 
     def locks(self, table_lock: Lock, path: list[bytes], intention: LockMode, mode: LockMode) -> list[Lock]:
         """Returns `table_lock`, `intention` locks along the path, and a `mode` lock on its last node."""

@@ -458,6 +458,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
     - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
+      `loaded_columns` adds those that rows in memory need besides (gather/unused_columns.py).
     - With an `inline_plan`, the event loop tries to evaluate it first.
     """
 
@@ -493,6 +494,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     unions: list[UnionFilter] = []
     aggregation: Aggregation = Aggregation.NONE
     may_be_generic: bool = False  # see nodes/postgres/planning/generic_plans.py
+    loaded_columns: dict[int, tuple[int, ...]] = {}
 
     def sequences_for(self, row_count: int, is_inline: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` with their numbers of values, for an INSERT of `row_count` rows from a function such as

@@ -46,6 +46,7 @@ from nodes.sql.gather.aggregates import AggregateEntries, AggregateRows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.match_plans import PlanMatches
 from nodes.sql.gather.pages import NextRows
+from nodes.sql.gather.reads import BuildFragments
 from nodes.sql.gather.steps import (
     ComputeValues,
     CountOwnResults,
@@ -145,7 +146,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
         | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics
-        | BuildTokenQueries | LimitCandidates | CountOwnResults
+        | BuildTokenQueries | LimitCandidates | CountOwnResults | BuildFragments
     )  # fmt: skip
     forgotten_plans: list[int] = []
 

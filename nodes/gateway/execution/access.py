@@ -854,11 +854,15 @@ class TxnSnapshotAccess(ShardAccess):
     async def refresh(self, fresh: SnapshotAccess, deadline: int) -> None:
         """Raises `concurrent_update` unless all its reads would have found the same rows in the `fresh` snapshot."""
         parts: FragmentsByShard = {}
+        # A row that the statement has locked was compared with the snapshot then, and cannot have changed since.
+        held = self.locking.statement_locks
+        locked = {(table, key) for table, key, mode in held if key and mode in (LockMode.X, LockMode.NX)}
         for shard, ranges in self._searched.items():
             if len(ranges) > MAX_REFRESHED_RANGES:
                 raise concurrent_update()
-            locks = [Lock(table, key, mode) for table, key, mode in sorted(ranges)]
-            parts[shard] = [replace(NO_OP, locks=locks, unchanged_since=self._snapshot.ts)]
+            locks = [Lock(table, key, mode) for table, key, mode in sorted(ranges) if (table, key) not in locked]
+            if not all(lock.is_intention for lock in locks):
+                parts[shard] = [replace(NO_OP, locks=locks, unchanged_since=self._snapshot.ts)]
         fresh.txn = self._snapshot.txn
         if parts:
             await fresh.run(parts, deadline)

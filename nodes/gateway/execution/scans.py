@@ -174,6 +174,8 @@ class ScanReader:
         context = context_of(execution.context, scan, self._reads.searches is not None)
         locate = PlanRead(context, plan.tables[scan.table], scan, execution.gathered.values, plan.parameters, sources)
         locate.is_locking = self._reads.estimator.is_locking and not context.at_snapshot
+        if execution.gathered.page is None:  # a page takes a projection for a sign that it cannot become smaller
+            locate.projection = plan.loaded_columns.get(scan.table, ())
         if scan.first_by is not None:
             locate.limit = scan.first_count
             locate.order = scan.first_by

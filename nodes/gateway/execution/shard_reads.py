@@ -333,6 +333,10 @@ class ShardReads:
             if not may_scan and any(plan.is_direct for plan in pending.values()):
                 raise IndexUnusable
             current = pending
+            for plan in current.values():
+                if plan.unbuilt is not None:
+                    plan.parts = await self.compute(plan.unbuilt)
+                    plan.unbuilt = None
             try:
                 answers = await self._read(list(current.values()))
             except SnapshotTooOld:  # an index may be younger than the snapshot

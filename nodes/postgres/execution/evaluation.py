@@ -592,8 +592,8 @@ class Evaluation:
         plan = self._plan
         commands = [*commands_of(_BEGIN)]
         commands += [
-            loader.insert_rows(stored.table, table_rows)
-            for stored, table_rows in zip(plan.tables, self._rows, strict=True)
+            loader.insert_rows(stored.table, table_rows, plan.loaded_columns.get(at, ()))
+            for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))
             if table_rows
         ]
         commands += [*queries, *self._session_commands(), *enter]
@@ -627,9 +627,12 @@ class Evaluation:
         plan = self._plan
         fills = [
             loader.copy_in(
-                stored.table, table_rows, runs_code=routines.has_index_with_code(self._database.entries, stored.table)
+                stored.table,
+                table_rows,
+                runs_code=routines.has_index_with_code(self._database.entries, stored.table),
+                projection=plan.loaded_columns.get(at, ()),
             )
-            for stored, table_rows in zip(plan.tables, self._rows, strict=True)
+            for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))
             if table_rows
         ]
         script = [self._begin_sql()]

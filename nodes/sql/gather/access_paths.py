@@ -94,15 +94,32 @@ def candidates(stored: IndexedTable, row_filter: RowFilter) -> list[AccessPath]:
     An inverted index is no path, but adds an equality on the primary key to the filter (token_searches.py).
     """
     paths = [table_path(stored.table, row_filter)]
-    for index in stored.indexes:
-        path = None if index.job_id or index.is_inverted else index_path(index, stored.table, row_filter)
-        if path is None:
+    for index in _mentioned_indexes(stored, row_filter):
+        if (path := index_path(index, stored.table, row_filter)) is None:
             continue
         has_other_keys = not paths[0].served.issuperset(path.keys[: path.depth])
         gives_order = bool(path.order) and path.is_ordered and path.may_stop(row_filter)
         if has_other_keys or path.is_bounded or path.is_partial or gives_order:
             paths.append(path)
     return paths
+
+
+def _mentioned_indexes(stored: IndexedTable, row_filter: RowFilter) -> list[TableDef]:
+    """Returns the indexes that may give a path: the partial ones, and those whose first key occurs in the filter."""
+    compared = {expression for exprs, _ in row_filter.equal for expression in exprs}
+    compared.update([bound[0] for bound in [*row_filter.ranges, *row_filter.patterns]])
+    sorted_by = [sort_key.column for sort_key in row_filter.order[:1]]
+    conditions = " ".join(row_filter.conjuncts)
+    mentioned = []
+    for index in stored.indexes:
+        if index.job_id or index.is_inverted:
+            continue
+        detail = indexes.detail_of(index)
+        first = detail.keys[0]
+        is_tested = first.column >= 0 and stored.table.columns[first.column].sql in conditions
+        if detail.condition or first.compared in compared or first.column in sorted_by or is_tested:
+            mentioned.append(index)
+    return mentioned
 
 
 def table_path(table: TableDef, row_filter: RowFilter) -> AccessPath:

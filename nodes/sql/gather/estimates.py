@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -187,6 +188,7 @@ class TableStatistics(msgspec.Struct, array_like=True, frozen=True):
 UNKNOWN = TableStatistics()
 
 
+@lru_cache(maxsize=4096)
 def key_expressions(table: TableDef, index: TableDef | None) -> tuple[str, ...]:
     """Returns the expressions of the keys of the index, or of the primary key if `index` is None."""
     if index is None:

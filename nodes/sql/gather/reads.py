@@ -13,6 +13,8 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import lru_cache
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -20,7 +22,7 @@ from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapsho
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, rows
 from nodes.sql.gather.costs import Choice
-from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
+from nodes.sql.gather.estimates import UNKNOWN, TableStatistics, key_expressions
 from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
@@ -34,6 +36,8 @@ MAX_VALUES = 10_000  # the most parameters for a fragment's keys; with its other
 MAX_WINDOW_FACTOR = 8  # a LIMIT of more than this many times `ReadContext.max_rows` on one shard is treated like none
 MISESTIMATE_FACTOR = 4  # an index gives way to the next one if it finds this many times the entries of either estimate
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
+MAX_CACHED_TABLES = 2_048  # what follows from a definition is kept for so many tables and indexes
+KEY_BYTES = 20  # each value of a key adds this to the `size` of a `BuildFragments`
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
@@ -66,13 +70,34 @@ def context_of(base: ReadContext, scan: Scan, in_snapshot: bool) -> ReadContext:
     return ReadContext(base.statement, base.shards, scan.writes, scan.wait, skips_locked, base.max_rows, scan.row_mode)
 
 
+class BuildFragments(msgspec.Struct, array_like=True, tag="build fragments"):
+    """Computes the fragments that `read` gives for each of the `filters`. It is a computation as in steps.py."""
+
+    result_type: ClassVar[Any] = FragmentsByShard
+
+    context: ReadContext
+    table: TableDef
+    keys: Tuples
+    filters: list[RowFilter]
+    window: Window | None = None
+
+    @property
+    def size(self) -> int:
+        others = [len(tuples) for row_filter in self.filters for _, tuples in row_filter.equal]
+        return KEY_BYTES * (len(self.keys) * len(self.keys[0]) + sum(others))
+
+    def run(self, _: object = None) -> FragmentsByShard:
+        return together([read(self.context, self.table, self.keys, part, self.window) for part in self.filters])
+
+
 class ReadPlan(msgspec.Struct, array_like=True):
     """Says how to read some rows of `table`.
 
     With an `index`, `parts` read its entries, and the lookup of their rows applies the `residual` conditions, which
     come with their parameters. If `limit` is not 0, each fragment returns at most so many rows or entries. They are the
     first ones of a `window`, if it has one. If it `gives_up`, reaching the limit means that the `fallback` must run,
-    which also serves a snapshot that is older than the index.
+    which also serves a snapshot that is older than the index. A fallback seldom runs, so its `parts` are still
+    `unbuilt`.
 
     It `is_direct` if no index helps, so that the shards could as well run the whole statement. For EXPLAIN,
     `access_path` names the way. With statistics, `parts` return about `estimated_rows`, and a lookup
@@ -94,18 +119,31 @@ class ReadPlan(msgspec.Struct, array_like=True):
     estimated_rows: float | None = None
     estimated_matches: float | None = None
     is_index_only: bool = False  # the reader wants the entries of the index, and not their rows
+    unbuilt: BuildFragments | None = None
 
 
 def find(
     context: ReadContext, stored: IndexedTable, row_filter: RowFilter, statistics: TableStatistics = UNKNOWN
 ) -> ReadPlan:
     """Returns the read of the wanted rows by the cheapest path. The next cheapest ones are its fallbacks."""
+    plan = _unbuilt_plan(context, stored, row_filter, statistics)
+    if plan.unbuilt is not None:
+        plan.parts = plan.unbuilt.run()
+        plan.unbuilt = None
+    return plan
+
+
+def _unbuilt_plan(
+    context: ReadContext, stored: IndexedTable, row_filter: RowFilter, statistics: TableStatistics
+) -> ReadPlan:
     table = stored.table
     if row_filter.is_empty:
         return ReadPlan(context, table, {}, "nothing can match")
     if statistics is UNKNOWN and not row_filter.limit:  # nothing can then beat the whole primary key
-        keys = row_filter.keys([table.columns[position].sql for position in table.primary_key])
+        keys = row_filter.keys(key_expressions(table, None))
         if len(keys[0]) == len(table.primary_key):
+            if _has_only_key(table, row_filter):
+                row_filter = replace(row_filter, conjuncts=())
             return ReadPlan(context, table, read(context, table, keys, row_filter), "by key", is_direct=True)
     if len(row_filter.params) > MAX_VALUES and last_parameter(" ".join(row_filter.conjuncts)) > MAX_VALUES:
         row_filter = replace(row_filter, is_complete=False)  # see `_condition`
@@ -134,6 +172,12 @@ def find(
     return plan
 
 
+def _has_only_key(table: TableDef, row_filter: RowFilter) -> bool:
+    """Returns whether the conjuncts of a filter on a whole primary key say nothing else."""
+    has_others = row_filter.ranges or row_filter.other_conditions
+    return not has_others and len(row_filter.equal) == len(table.primary_key)
+
+
 def _table_plan(context: ReadContext, table: TableDef, choice: Choice, row_filter: RowFilter) -> ReadPlan:
     """Returns the read by primary key, or by a scan."""
     keys = choice.prefixes
@@ -144,8 +188,9 @@ def _table_plan(context: ReadContext, table: TableDef, choice: Choice, row_filte
     if row_filter.limit and not row_filter.is_page:  # a page of a result is merged in another way (pages.py)
         window = _window(context, table, choice, row_filter, has_one_range=True)
         row_filter = replace(row_filter, limit=window.limit) if window else replace(row_filter, limit=0, order=())
-    parts = read(context, table, keys, row_filter, window)
-    return ReadPlan(context, table, parts, "by key" if keys[0] else "scan", limit=row_filter.limit, window=window)
+    plan = ReadPlan(context, table, {}, "by key" if keys[0] else "scan", limit=row_filter.limit, window=window)
+    plan.unbuilt = BuildFragments(context, table, keys, [row_filter], window)
+    return plan
 
 
 def _index_plan(
@@ -159,8 +204,8 @@ def _index_plan(
     window = _window(context, table, choice, row_filter, has_one_range=len(filters) == 1)
     limit = max_entries + 1 if window is None else window.limit  # one more entry shows that there are too many
     keys = access_paths.encoded_prefixes(path, choice.prefixes)
-    parts = together([read(context, index, keys, replace(part, limit=limit), window) for part in filters])
-    plan = ReadPlan(context, table, parts, f"by index {index.local_name}", index, limit=limit, window=window)
+    plan = ReadPlan(context, table, {}, f"by index {index.local_name}", index, limit=limit, window=window)
+    plan.unbuilt = BuildFragments(context, index, keys, [replace(part, limit=limit) for part in filters], window)
     plan.gives_up = window is None
     plan.projection = row_filter.projection
     if row_filter.conjuncts and not path.is_exact:
@@ -190,8 +235,7 @@ def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tup
 
 def has_key_range(table: TableDef, row_filter: RowFilter) -> bool:
     """Returns whether the filter has a range on the first column of the primary key."""
-    first = table.columns[table.primary_key[0]].sql
-    return first in [compared for compared, _, _ in row_filter.ranges]
+    return key_expressions(table, None)[0] in [compared for compared, _, _ in row_filter.ranges]
 
 
 def read(
@@ -201,22 +245,10 @@ def read(
 
     A `window` gives each shard its share of the filter's limit.
     """
-    depth = len(keys[0])
-    locator = KeyLocator(table, table.primary_key[:depth], depth)
     search = _Search(context, table, keys, row_filter)
-    by_shard: dict[int, Tuples] = {}
-    if table.id == CATALOG_TABLE:
-        by_shard[0] = keys
-    elif set(table.shard_by) <= set(table.primary_key[:depth]):
-        for key in keys:
-            by_shard.setdefault(locator.locate(key, context.shards)[1], []).append(key)
-    else:
-        by_shard = dict.fromkeys(context.shards.live, keys)
+    chunk_size = MAX_VALUES // max(len(keys[0]), 1)
     parts: FragmentsByShard = {}
-    for shard, shard_keys in by_shard.items():
-        name = f"s{shard}"
-        locks = locks_of(context, table, locator, shard_keys)
-        chunk_size = MAX_VALUES // max(depth, 1)
+    for name, (shard_keys, locks) in route(context, table, keys).items():
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
             chunks = [shard_keys[start : start + chunk_size] for start in range(0, len(shard_keys), chunk_size)]
@@ -225,23 +257,44 @@ def read(
     return parts
 
 
-def locks_of(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
-    """Returns the locks for reading these keys or key prefixes.
+def route(context: ReadContext, table: TableDef, keys: Tuples) -> dict[str, tuple[Tuples, list[Lock]]]:
+    """Maps each shard that may have rows with these key prefixes to its prefixes, and the locks for reading them."""
+    locator, names_shard = _locator(table, len(keys[0]))
+    if not names_shard:
+        everywhere = keys, locks_of(context, table, [locator.path(key) for key in keys[: MAX_LOCKED_KEYS + 1]])
+        return dict.fromkeys(["s0"] if table.id == CATALOG_TABLE else context.shards.names, everywhere)
+    by_shard = locator.group(keys, context.shards)
+    return {f"s{shard}": (own, locks_of(context, table, paths)) for shard, (own, paths) in by_shard.items()}
+
+
+@lru_cache(maxsize=MAX_CACHED_TABLES)
+def _locator(table: TableDef, depth: int) -> tuple[KeyLocator, bool]:
+    """Returns the locator of key prefixes with `depth` values, and whether such a prefix names a user shard."""
+    prefix = table.primary_key[:depth]
+    return KeyLocator(table, prefix, depth), table.id != CATALOG_TABLE and set(table.shard_by) <= set(prefix)
+
+
+def locks_of(context: ReadContext, table: TableDef, paths: list[list[bytes]]) -> list[Lock]:
+    """Returns the locks for reading the keys or key prefixes with these `paths` (`KeyLocator.locate`).
 
     Without a prefix, or for too many, it locks the table.
     """
     intention, range_mode = (LockMode.IX, LockMode.SIX) if context.writes else (LockMode.IS, LockMode.S)
     if context.wait == WaitPolicy.SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
-    if not keys[0] or len(keys) > MAX_LOCKED_KEYS:
+    if not paths[0] or len(paths) > MAX_LOCKED_KEYS:
         return [Lock(table.id, b"", range_mode)]
-    mode = context.mode if len(keys[0]) == len(table.primary_key) else range_mode
-    table_lock = Lock(table.id, b"", intention)
-    return list(
-        {
-            lock.key: lock for key in keys for lock in locator.locks(table_lock, locator.path(key), intention, mode)
-        }.values()
-    )
+    mode = context.mode if len(paths[0]) == len(table.primary_key) else range_mode
+    modes = {b"": intention} | {key: mode if key is path[-1] else intention for path in paths for key in path}
+    return [Lock(table.id, key, key_mode) for key, key_mode in modes.items()]
+
+
+@lru_cache(maxsize=MAX_CACHED_TABLES)
+def _packing_head(table: TableDef, projection: tuple[int, ...], max_bytes: int, is_page: bool) -> str:
+    """Returns the SQL of a fragment that packs all its rows together, up to the name of its table."""
+    last = rows.last_key(table, "packed") if is_page else "NULL"
+    packed = f"SELECT count(*) AS found, {rows.pack_sql(table, projection, max_bytes)} AS packed FROM (SELECT * FROM "
+    return f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
 
 
 class _Search:
@@ -251,8 +304,8 @@ class _Search:
     def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
         self._statement = context.statement
         self._table = table
-        self._names = names = [table.columns[position].sql for position in table.primary_key]
-        self._keyed = names[: len(keys[0])]
+        self._names = names = key_expressions(table, None)
+        self._keyed = list(names[: len(keys[0])])
         key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
         self._conjuncts, self._params = _condition(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
         order = ", ".join(
@@ -271,15 +324,14 @@ class _Search:
                 context.mode, WaitPolicy.SKIP_LOCKED, len(names), wanted, context.defers_locks, is_page
             )
         else:
-            pack_sql = rows.pack_sql(table, row_filter.projection, row_filter.max_bytes(context.shards))
-            last = "NULL" if row_filter.after is None else rows.last_key(table, "packed")
-            packed = f"SELECT count(*) AS found, {pack_sql} AS packed FROM (SELECT * FROM "
-            self._head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
+            max_bytes = row_filter.max_bytes(context.shards)
+            self._head = _packing_head(table, row_filter.projection, max_bytes, row_filter.after is not None)
         self._max_rows = context.max_rows and context.max_rows + 1
         # A search that stops early is cheap enough for the shard's event loop.
         self._is_page = row_filter.after is not None
         self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
         is_bounded = bool(self._keyed) or has_key_range(table, row_filter)
+        self._is_index_range = self._row_locks is None and not self._keyed and reads_index_range(table, row_filter)
         self._is_scan = not is_bounded and (self._is_page or not self._stops_early)
         self._texts: dict[tuple[int, bool, tuple[int, int]], tuple[str, str, tuple[int, int]]] = {}
 
@@ -305,7 +357,7 @@ class _Search:
             point=is_narrow and len(self._keyed) == len(self._names),
             rows=self._row_locks,
             condition=condition,
-            is_narrow=is_narrow or self._stops_early,
+            is_narrow=is_narrow or self._stops_early or (self._is_index_range and not share[0]),
             is_scan=self._is_scan,
         )
 
@@ -340,6 +392,11 @@ def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
     if not row_filter.order or row_filter.order[0].column != table.primary_key[0] or row_filter.equal:
         return False
     return 0 < row_filter.limit <= MAX_KEYS_ON_LOOP and (table.is_stored_index or not row_filter.conjuncts)
+
+
+def reads_index_range(table: TableDef, row_filter: RowFilter) -> bool:
+    """Returns whether the filter bounds the first key of an index. Like a key prefix, that usually has few entries."""
+    return table.is_stored_index and bool(row_filter.conjuncts) and not table.is_inverted
 
 
 def _condition(

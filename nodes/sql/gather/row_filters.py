@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import chain, product
+from itertools import chain, product, takewhile
 from math import prod
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
@@ -94,24 +94,20 @@ class RowFilter:
         condition `a = 1 AND b IN (2, 3)` gives [(1, 2), (1, 3)]. If not even the first one qualifies, the result is
         [()].
         """
-        depth = next(
-            (
-                position
-                for position, expression in enumerate(compared)
-                if all(expression not in exprs for exprs, _ in self.equal)
-            ),
-            None,
-        )
-        for prefix in (compared[:count] for count in range(len(compared) if depth is None else depth, 0, -1)):
+        known = {expression for exprs, _ in self.equal for expression in exprs}
+        prefix = list(takewhile(known.__contains__, compared))
+        while prefix:
             choices = self._choices(prefix)
             list_lengths = [len(tuples) for _, tuples in choices if len(tuples) > 1]
             if prod(list_lengths) <= (MAX_LOOKUP_KEYS if len(list_lengths) < 2 else MAX_LOCKED_KEYS):
-                names = [name for exprs, _ in choices for name in exprs]
-                positions = [names.index(name) for name in prefix]
-                combined = (sum(parts, ()) for parts in product(*[tuples for _, tuples in choices]))
-                keys = [tuple([values[position] for position in positions]) for values in combined]
+                names, combined = choices[0]
+                for exprs, tuples in choices[1:]:
+                    names = names + exprs
+                    combined = [first + second for first, second in product(combined, tuples)]
+                keys = _selected(combined, names, prefix)
                 check_copies(chain.from_iterable(keys))
                 return keys
+            prefix.pop()
         return [()]
 
     def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
@@ -121,11 +117,18 @@ class RowFilter:
         pending = set(compared)
         choices = []
         for exprs, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
-            if positions := [position for position, name in enumerate(exprs) if name in pending]:
-                distinct = list(dict.fromkeys(tuple([values[position] for position in positions]) for values in tuples))
-                choices.append(([exprs[position] for position in positions], distinct))
-                pending -= set(exprs)
+            if names := [name for name in exprs if name in pending]:
+                choices.append((names, list(dict.fromkeys(_selected(tuples, exprs, names)))))
+                pending.difference_update(exprs)
         return choices
+
+
+def _selected(tuples: Tuples, names: list[str], wanted: list[str]) -> Tuples:
+    """Returns the `wanted` values of tuples whose values have these `names`."""
+    if wanted == names:
+        return tuples
+    positions = [names.index(name) for name in wanted]
+    return [tuple([values[position] for position in positions]) for values in tuples]
 
 
 def shape_of(scan: Scan, equal: Sequence[EqualityFilter], order: list[SortKey] | None) -> RowFilter:

@@ -7,7 +7,6 @@ an array of rows, such as `[[1,"a"],[2,null]]`. A BYTEA is written in hex, and a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from functools import lru_cache
 from operator import itemgetter
 from typing import Any
 
@@ -27,7 +26,6 @@ _MAX_COUNTED_BYTES = 64 << 10
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 
-@lru_cache(maxsize=128)
 def pack_sql(table: TableDef, projection: tuple[int, ...], max_bytes: int) -> str:
     """Returns the engine's aggregate that packs rows, and fails beyond about `max_bytes`. If `projection` has
     positions, the other columns are NULL, except for the key."""

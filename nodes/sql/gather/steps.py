@@ -236,7 +236,7 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
     @property
     def size(self) -> int:
-        return sum(map(len, self.entries))
+        return rows.cost(self.entries)
 
     def run(self, _: object = None) -> FragmentsByShard:
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]

@@ -15,7 +15,6 @@ from math import sqrt
 
 import msgspec
 
-from nodes.sql.binding import KeyLocator
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import costs, indexes, reads, rows, tokens
 from nodes.sql.gather.estimates import TableStatistics
@@ -100,7 +99,7 @@ def read_plan(context: ReadContext, index: TableDef, query: TokenQuery, limit: i
         f"{start} = {UNCOMMITTED} LIMIT ?2)",
         params,
         [(index.id, index.version)],
-        reads.locks_of(context, index, KeyLocator(index, (), 0), [()]),
+        reads.locks_of(context, index, [[]]),
         writes=False,
         snapshot_sql=f"{start} > ?{len(params) + 1} LIMIT ?2)",
         rows=None if context.wait == WaitPolicy.WAIT else RowLocks(context.mode, context.wait, 0),

@@ -25,7 +25,7 @@ from itertools import chain, product, takewhile
 from math import prod
 
 from nodes.sql import sizes
-from nodes.sql.binding import KeyLocator, column_list, snapshot_of
+from nodes.sql.binding import column_list, snapshot_of
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, reads, scan_order
 from nodes.sql.gather.access_paths import AccessPath
@@ -37,7 +37,7 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, fixed_values
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
-from nodes.sql.locks import RowLocks, WaitPolicy
+from nodes.sql.locks import Lock, RowLocks, WaitPolicy
 from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect, ShardSql
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import TableDef
@@ -64,9 +64,8 @@ class Lookup:
         self._conjuncts = list(row_filter.conjuncts)
         self._lists = [compared for compared, _ in row_filter.equal]
         self._keyed = [table.columns[position].sql for position in table.primary_key[:depth]]
-        self._locator = KeyLocator(table, table.primary_key[:depth], depth)
-        self._is_routed = set(table.shard_by) <= set(table.primary_key[:depth])
         self._stops_early = reads.reads_first_keys(table, row_filter)
+        self._is_index_range = not depth and reads.reads_index_range(table, row_filter)
         self._is_scan = not (self._keyed or self._stops_early or reads.has_key_range(table, row_filter))
         self._texts: dict[tuple[int, ...], tuple[str, str, tuple[int, int]]] = {}
 
@@ -83,24 +82,26 @@ class Lookup:
         `values` are the parameters of the conditions, and `lists` has the values of each further equality. Without a
         `window`, it asks for all rows.
         """
-        by_shard: dict[int, Tuples] = {}
-        if self._is_routed:
-            for key in keys:
-                by_shard.setdefault(self._locator.locate(key, context.shards)[1], []).append(key)
-        elif keys:
-            by_shard = dict.fromkeys(context.shards.live, keys)
+        if not keys:
+            return {}
         values = values[: self.value_count] + [value for listed in lists for value in listed]
         lengths = [len(listed) for listed in lists]
         fragments = {}
-        for shard, shard_keys in by_shard.items():
-            name = f"s{shard}"
+        for name, (shard_keys, locks) in reads.route(context, self.table, keys).items():
             # One more row than `max_rows` shows that the shard has too many.
             skipped, count = (0, self.max_rows + 1) if window is None else window.share_of(name)
-            fragments[name] = self._fragment(context, shard_keys, values, lengths, skipped, count)
+            fragments[name] = self._fragment(context, shard_keys, locks, values, lengths, skipped, count)
         return fragments
 
     def _fragment(
-        self, context: ReadContext, keys: Tuples, values: list[Value], lengths: list[int], skipped: int, count: int
+        self,
+        context: ReadContext,
+        keys: Tuples,
+        locks: list[Lock],
+        values: list[Value],
+        lengths: list[int],
+        skipped: int,
+        count: int,
     ) -> Fragment:
         table = self.table
         shape = (len(keys), *lengths)
@@ -110,12 +111,12 @@ class Lookup:
             self._texts[shape] = self._text(len(keys), lengths)
         sql, snapshot_sql, condition = self._texts[shape]
         params = values + [value for key in keys for value in key] + ([count, skipped] if self.order else [count])
-        locks = reads.locks_of(context, table, self._locator, keys)
         fragment = Fragment(context.statement, sql, params, [(table.id, table.version)], locks, False, snapshot_sql)
         fragment.condition = condition
         has_few_keys = bool(self._keyed) and len(params) <= reads.MAX_KEYS_ON_LOOP
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
-        fragment.is_narrow = has_few_keys or (self._stops_early and skipped + count <= reads.MAX_KEYS_ON_LOOP)
+        stops_early = self._stops_early and skipped + count <= reads.MAX_KEYS_ON_LOOP
+        fragment.is_narrow = has_few_keys or stops_early or (self._is_index_range and not skipped)
         fragment.is_scan = self._is_scan
         if context.wait != WaitPolicy.WAIT:
             fragment.rows = RowLocks(context.mode, context.wait, 0)

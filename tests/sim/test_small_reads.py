@@ -1,0 +1,65 @@
+"""A read takes from the shards only what it needs, and few rows need no worker on their way."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+import pytest
+
+from tests.sim.env.runtime import SimEnvironment
+from tests.sim.env.timeline import MS
+from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer, SimSession
+
+SCHEMA = [
+    "CREATE TABLE sites (id int PRIMARY KEY, name text NOT NULL)",
+    "INSERT INTO sites SELECT g, 'site ' || g FROM generate_series(1, 9) g",
+    """CREATE TABLE pages (id int PRIMARY KEY, title tsvector NOT NULL, body tsvector NOT NULL, site_id int NOT NULL,
+    rank int NOT NULL CHECK (rank > 0), slug text NOT NULL UNIQUE)""",
+    "CREATE INDEX ON pages USING gin (body)",
+    "CREATE INDEX ON pages (rank)",
+    "INSERT INTO pages SELECT g, 'a b', 'unused', 1, g, g FROM generate_series(1, 600) g",
+    roles_sql(),
+    "GRANT ALL ON sites, pages TO app",
+]
+
+
+@pytest.fixture(scope="module")
+def session() -> Iterator[SimSession]:
+    with lockstep(*SCHEMA) as cluster:
+        yield SimServer(cluster).connect()
+
+
+def run_again(session: SimSession, sql: str) -> tuple[list[object], list[object]]:
+    """Returns the answers and the workers' tasks of a statement whose plan and statistics are known."""
+    session.run(sql)
+    session.server.cluster.run(100 * MS)
+    with patch.object(SimEnvironment, "work", autospec=True, side_effect=SimEnvironment.work) as work:
+        return session.run(sql), [call.args[2] for call in work.call_args_list]
+
+
+@pytest.mark.parametrize(
+    ("sql", "rows", "task_count"),
+    [
+        ("SELECT id FROM sites WHERE name > 'site 7' ORDER BY name DESC", [["9"], ["8"]], 0),
+        ("SELECT s.id FROM sites s JOIN pages p ON p.id = s.id WHERE s.name = 'site 3'", [["3"]], 0),
+        ("SELECT slug FROM pages WHERE rank BETWEEN 5 AND 6 ORDER BY slug", [["5"], ["6"]], 0),
+        ("SELECT count(*) FROM pages WHERE site_id = 1", [["600"]], 2),  # one for each shard
+    ],
+)
+def test_only_the_scan_of_a_large_table_needs_workers(
+    session: SimSession, sql: str, rows: list[list[str]], task_count: int
+) -> None:
+    answers, tasks = run_again(session, sql)
+    assert (answers[:-1], len(tasks)) == (rows, task_count)
+
+
+def test_a_local_scan_has_the_write_that_was_just_committed_through_another_node(session: SimSession) -> None:
+    reader = SimServer(session.server.cluster, 2).connect()
+    for number in range(1, 5):
+        session.send(f"UPDATE sites SET name = 'new' WHERE id IN ({number}, {number + 4})")
+        session.server.cluster.run_until(lambda: session.has_answered, 1)
+        sql = "SELECT count(*) FROM sites s JOIN pages p ON p.id = s.id WHERE s.name = 'new'"
+        assert reader.run(sql)[0] == [str(2 * number)]
+    assert session.run("UPDATE sites SET name = 'site ' || id")[-1] == "UPDATE 9"
