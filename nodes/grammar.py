@@ -24,7 +24,7 @@ import msgspec
 
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol import temporary
-from txstore.protocol.classifier import SESSION_KEYWORDS, CommandKind, command_name
+from txstore.protocol.classifier import SESSION_KEYWORDS, CommandKind, asks_to_analyze, command_name
 from txstore.protocol.lexer import Token, tokenize
 
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
@@ -116,7 +116,7 @@ def by_keywords(words: list[str]) -> Syntax | None:
     if first == "select" and "into" not in words and "for" not in words:
         return Syntax(CommandKind.READ, "SELECT")
     if first == "explain":
-        return Syntax(CommandKind.READ, "EXPLAIN")
+        return None if asks_to_analyze(words) else Syntax(CommandKind.READ, "EXPLAIN")
     if words[:2] == ["set", "constraints"]:
         return Syntax(CommandKind.READ, "SET CONSTRAINTS")
     if words[:3] in [["alter", "system", word] for word in ("roles", "privileges", "adopt", "move")]:  # the store's own
@@ -141,7 +141,8 @@ def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
     # A quote within a string of the tree is escaped, so these find only nodes.
     writes = any(f'{{"{name}":'.encode() in tree for name in _DML_TAGS)
     locks_rows = not writes and b'{"LockingClause":' in tree
-    return Syntax(CommandKind.WRITE if writes else CommandKind.READ, _DML_TAGS.get(type, "SELECT"), locks_rows)
+    tag = "EXPLAIN" if type == "ExplainStmt" else _DML_TAGS.get(type, "SELECT")
+    return Syntax(CommandKind.WRITE if writes else CommandKind.READ, tag, locks_rows)
 
 
 def tree_of(script: str) -> Node:

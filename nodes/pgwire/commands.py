@@ -297,7 +297,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         placeholders,
         tokens=rebased if may_run_in_session else (),
         may_read_catalogs=any(map(_names_catalog, words)),
-        returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
+        returns_rows=tag in ("SELECT", "CALL", "EXPLAIN") or "returning" in words,
         has_lasting_call=(may_run_in_session and any(word.strip('"') in _LASTING_FUNCTIONS for word in words))
         or not _SIGNALS.isdisjoint(words),
         count=count,

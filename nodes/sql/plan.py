@@ -646,9 +646,7 @@ class Plan(msgspec.Struct, array_like=True):
     wanted_indexes: tuple[WantedIndex, ...] = ()
     generic_text: str = ""  # for pg_stat_statements
     namespace: str = UNKNOWN_NAMESPACE  # identifies its database in the statistics, whatever name that gets later
-    is_carried_out: bool = (
-        False  # it `is_explained` with ANALYZE, and so keeps the writes, locks and effects it may have
-    )
+    is_carried_out: bool = False  # it `is_explained` with ANALYZE, and keeps its writes, locks and effects
 
 
 # -- bound statements

@@ -387,10 +387,16 @@ class Executor:
         """
         if bound.description is not None:
             return [Result(list(bound.columns), description=bound.description)]
-        gathered = bound.gathered
         reads = self.new_reads()
         reads.rely_on_plan(bound)
+        if bound.is_carried_out:
+            return [await explain.carried_out(reads, bound, partial(self._evaluate, reads, number))]
         reads.log = ReadLog() if bound.is_explained else None
+        return await self._evaluate(reads, number, bound)
+
+    async def _evaluate(self, reads: ShardReads, number: int, bound: BoundStatement) -> Results:
+        """Does the work of `_indirect` through `reads`."""
+        gathered = bound.gathered
         if bound.constraints is not None and (writer := self._access.writer) is not None:
             due = writer.set_constraints(*bound.constraints)
             fired = await fire_triggers(self._gateway, writer, self.new_reads, self.running, is_commit=False)

@@ -334,7 +334,7 @@ def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = No
     """Returns the result set for a command's result, with the tag that PostgreSQL would send."""
     if command.tag == "SELECT":
         return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
-    is_dml = command.kind == CommandKind.WRITE and command.tag not in ("DO", "CALL")
+    is_dml = command.kind == CommandKind.WRITE and command.tag not in ("DO", "CALL", "EXPLAIN")
     return ResultSet(
         f"{command.tag} {result.row_count}" if is_dml else result.tag or command.tag,
         result if result.columns else None,
