@@ -68,7 +68,7 @@ async def _run_steps(
     plain.is_internal = plain.appends_timestamp = False
     try:
         for batch in _batches(steps):
-            nested = [replace(plain, sql=step.sql, context=step.context) for step in batch]
+            nested = [replace(plain, sql=step.sql, context=step.context, times=step.times) for step in batch]
             bound_statements = await ddl.gateway.statements.plan(nested, now_us, ddl.user, deadline, 0, access.catalog)
             refuse_locks_on_system_tables(bound_statements, ddl.user)
             if len(nested) > 1:

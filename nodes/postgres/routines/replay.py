@@ -36,7 +36,7 @@ from nodes.sql.tree import parse_datum
 from txstore.errors import NotSupported
 from txstore.protocol.database_commands import resolve_search_path
 from txstore.protocol.lexer import split_statements, words_of
-from txstore.protocol.requests import StatementContext
+from txstore.protocol.requests import CONTEXT_SETTINGS, StatementContext, TimeSettings
 
 _STATEMENT = "TX003"  # see setup/41-replay.sql
 _RECORD_BYTES = 500  # each mark counts as this much towards the recorder's limit
@@ -59,10 +59,11 @@ _UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_tim
 
 
 class Replayed(msgspec.Struct, array_like=True):
-    """A statement that the gateway must run again, with the role and the search path that it had in the code."""
+    """A statement that the gateway must run again, with the role and the settings that it had in the code."""
 
     sql: str
     context: StatementContext
+    times: TimeSettings
     may_be_caught: bool  # the code has an exception handler
     lock_timeout_ms: int = 0  # that the code has asked for
 
@@ -74,7 +75,7 @@ class _Record(msgspec.Struct, eq=False):
     executed: str = ""  # the text that runs in place of `sql`; see `txstore_record`
     role: str = ""
     search_path: str = ""
-    styles: str = ""  # the time settings and thresholds; see `txstore_styles`
+    styles: dict[str, str] = {}  # the time settings and thresholds; see `txstore_styles`
     depth: int = 0  # the number of routines around it
     parent: _Record | None = None
     has_begun: bool = False  # it is recorded before it runs; only once it has begun can a report show that it has ended
@@ -108,14 +109,15 @@ class ReplayRecorder(Recorder):
     """A recorder that also lets code change the schema, and collects the statements to replay.
 
     Only a run that `is_replayed`, and so expects a schema change, can tell its `replay`. `has_rows` says whether any
-    rows were loaded.
+    rows were loaded. `times` are the client's settings.
     """
 
-    def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool) -> None:
+    def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool, times: TimeSettings) -> None:
         super().__init__(database.connection.clock_readings)
         self._database = database
         self._is_replayed = is_replayed
         self._has_rows = has_rows
+        self._times = times
         self._running = self._top = _Record(contains_ddl=True)  # `_top` stands for the client's own statement
         self._records = [self._top]
         self._routines: set[str] = set()  # the names in all stacks
@@ -130,7 +132,7 @@ class ReplayRecorder(Recorder):
         """
         call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
         script = f"{OWN_ROLE_SQL}; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
-        self._top.styles = self._database.connection.rows(script)[0][0]
+        self._top.styles = msgspec.json.decode(self._database.connection.rows(script)[0][0])
 
     # -- during the run
 
@@ -255,7 +257,12 @@ class ReplayRecorder(Recorder):
         if chosen:
             self._refuse_untrusted_code(self._context_of(chosen[0]).role_id)
         return [
-            Replayed(record.sql[tokens[0].start : tokens[-1].end], self._context_of(record), may_be_caught)
+            Replayed(
+                record.sql[tokens[0].start : tokens[-1].end],
+                self._context_of(record),
+                self._times_of(record),
+                may_be_caught,
+            )
             for record in chosen
             for tokens in split_statements(record.sql)
         ]
@@ -280,12 +287,10 @@ class ReplayRecorder(Recorder):
             raise _refusal("a SECURITY DEFINER function beside the code of another role", "call it by itself")
 
     def _check(self, record: _Record, calls: set[str]) -> None:
-        """Raises NotSupported if the statement's text alone, under the client's settings, would not do the same."""
+        """Raises NotSupported if the statement's text alone would not do the same."""
         if record.contains_ddl or record.has_variables:
             what = "a write with variables or INTO, or outside the function that has the DDL,"
             raise _refusal(what, "send it separately, or use EXECUTE format(…)")
-        if record.styles != self._top.styles:
-            raise _refusal("a change of the time zone, a style or a threshold", "use SET before it")
         if "set_config" in calls and len(list(split_statements(record.sql))) > 1:
             raise _refusal("set_config beside other statements of one EXECUTE", "give it its own")
 
@@ -330,7 +335,21 @@ class ReplayRecorder(Recorder):
             raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
         path = [schema for schema in resolve_search_path(record.search_path, record.role) if schema != "pg_temp"]
         is_definer = context.is_definer or role.id != context.role_id
-        return replace(context, search_path=tuple(path), role_id=role.id, is_definer=is_definer)
+        thresholds = {name: value for name, value in self._changed_styles(record).items() if name in CONTEXT_SETTINGS}
+        settings = tuple((dict(context.settings) | thresholds).items())
+        return replace(context, search_path=tuple(path), settings=settings, role_id=role.id, is_definer=is_definer)
+
+    def _times_of(self, record: _Record) -> TimeSettings:
+        changed = self._changed_styles(record)
+        return TimeSettings(
+            changed.get("timezone", self._times.zone),
+            changed.get("datestyle", self._times.date_style),
+            changed.get("intervalstyle", self._times.interval_style),
+        )
+
+    def _changed_styles(self, record: _Record) -> dict[str, str]:
+        """Returns the styles in which a statement differs from the client's own."""
+        return {name: value for name, value in record.styles.items() if value != self._top.styles[name]}
 
 
 def _refusal(what: str, advice: str) -> NotSupported:

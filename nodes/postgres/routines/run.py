@@ -14,7 +14,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
-from nodes.postgres.client.connection import Result, missing_function
+from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import Evaluation, GatherResult
 from nodes.postgres.execution.external import ExternalEvaluation
@@ -48,6 +48,7 @@ MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
+_READS_SETTINGS = re.compile(r"\b(current_setting|pg_settings|pg_show_all_settings)\b", re.I)
 
 
 class CodeRun(Evaluation):
@@ -122,7 +123,8 @@ class CodeRun(Evaluation):
             database.load(entries)
         if reach.may_run_ddl and not discovery.events and not self._work.is_dry_run:
             database.is_changing = True
-            self._recorder = ReplayRecorder(database, discovery.is_replayed, self._is_large or any(self._rows))
+            has_rows = self._is_large or any(self._rows)
+            self._recorder = ReplayRecorder(database, discovery.is_replayed, has_rows, plan.times)
         self._recorder.may_refresh = not self._is_external  # its cursors keep the view in use
         # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
         # for queries of information_schema, which can then take seconds.
@@ -209,10 +211,20 @@ class CodeRun(Evaluation):
         for name in [effect.name for effect in result.effects if effect.kind == EffectKind.SET_LOCAL]:
             if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
                 raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
-        for effect in result.effects if self._outcome.replay else ():  # the replay has only one value of each setting
-            if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(effect.name):
-                raise NotSupported(f"set_config of {effect.name} in code that changes the schema: use SET before it")
+        assigned = [effect.name for effect in result.effects if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL)]
+        if self._outcome.replay and not all(map(_REPLAYABLE_SETTING.fullmatch, assigned)) and self._may_read_settings():
+            raise NotSupported("set_config and current_setting beside code that changes the schema: use SET before it")
         return result
+
+    def _may_read_settings(self) -> bool:
+        """Returns whether the replay may call current_setting, which shows it none of the code's changes. On stored
+        rows, it may evaluate definitions that this run has not.
+        """
+        database = self._database
+        texts = [step.sql for step in self._outcome.replay]
+        texts += [entry.script for entry in database.entries.by_name.values()]
+        texts += [database.names.function(id) for id in self._recorder.functions if int(id) < FIRST_USER_ID]
+        return any(map(_READS_SETTINGS.search, texts))
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""

@@ -23,25 +23,11 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.recorded', tr
 END $$;
 
 -- Returns those settings of a SET clause that can change what a statement means, apart from the search path.
-CREATE FUNCTION pg_catalog.txstore_styles() RETURNS text STABLE LANGUAGE plpgsql
+CREATE FUNCTION pg_catalog.txstore_styles() RETURNS json STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
-    RETURN (SELECT string_agg(coalesce(nullif(txstore_real_current_setting(name, true), ''), initial), ' ') FROM unnest(
+    RETURN (SELECT json_object_agg(name, coalesce(nullif(txstore_real_current_setting(name, true), ''), initial)) FROM unnest(
         '{pg_trgm.similarity_threshold, pg_trgm.word_similarity_threshold, pg_trgm.strict_word_similarity_threshold,
             timezone, datestyle, intervalstyle}'::text[], '{0.3, 0.6, 0.5}'::text[]) AS s (name, initial));
-END $$;
-
--- Turns a SET of one setting into set_config, which reaches the session, or refuses it. The sandbox refuses any other SET.
-CREATE FUNCTION pg_catalog.txstore_without_set(statement text) RETURNS text STABLE LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
-DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|\d+(?:\.\d+)?|"(?:[^"]|"")+"|'(?:[^']|'')*')$r$;
-    parts text[] := regexp_match(statement COLLATE "C", format(
-        '^\s*set\s+(?:session\s+|(local)\s+)?([a-z_][\w.]*)\M\s*(?:=|to\M)\s*(%1$s(?:\s*,\s*%1$s)*)[\s;]*$', item), 'i'); BEGIN
-    IF parts IS NULL THEN RETURN statement; END IF;
-    RETURN format('SELECT pg_catalog.set_config(%L, %L, %L)', parts[2], (
-        SELECT string_agg(CASE lower(parts[2] COLLATE "C") WHEN 'search_path' THEN quote_ident(value) ELSE value END, ', ' ORDER BY n)
-        FROM regexp_matches(parts[3] COLLATE "C", item, 'gi') WITH ORDINALITY AS m (word, n), LATERAL (SELECT CASE
-            WHEN word[1] ~ '^''' THEN replace(left(substr(word[1], 2), -1), '''''', '''') WHEN word[1] ~ '^\d' THEN word[1]
-            ELSE (parse_ident(word[1]))[1] END) AS v (value)), parts[1] IS NOT NULL);
 END $$;
 
 -- A concurrent refresh needs a temporary table, which this server allows to nobody. The replay checks its conditions.
@@ -58,9 +44,8 @@ CREATE FUNCTION pg_catalog.txstore_without_invalidation(statement text) RETURNS 
 
 -- Gets a statement before it runs, and returns what to run. It has the role and the search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT LANGUAGE plpgsql AS $$
-DECLARE recorded pg_catalog.text := pg_catalog.txstore_without_invalidation(statement);
-    executed pg_catalog.text := pg_catalog.txstore_without_concurrently(
-        pg_catalog.txstore_without_lock(pg_catalog.txstore_without_set(recorded))); BEGIN
+DECLARE recorded pg_catalog.text := pg_catalog.txstore_adapted(pg_catalog.txstore_without_invalidation(statement), true);
+    executed pg_catalog.text := pg_catalog.txstore_without_concurrently(pg_catalog.txstore_adapted(recorded)); BEGIN
     IF pg_catalog.txstore_mark() THEN
         RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(recorded, executed,
             CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles());

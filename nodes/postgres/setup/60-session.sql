@@ -54,9 +54,10 @@ CREATE FUNCTION pg_catalog.txstore_notify(channel text, payload text) RETURNS vo
     PERFORM txstore_report('notify', channel, coalesce(payload, ''));
 END $$;
 
--- Returns the new value. PostgreSQL checks that of a built-in setting, but keeps its own.
+-- Returns the new value. PostgreSQL checks that of a built-in setting, but keeps its own. NULL resets a setting,
+-- if the session has begun with a value for it, or has the same default as this server.
 CREATE FUNCTION pg_catalog.txstore_set(name text, value text, is_local bool) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, ''); BEGIN
+DECLARE wanted text := coalesce(value, txstore_session() -> 'initial' ->> name); shown text := coalesce(wanted, ''); BEGIN
     IF name IS NULL THEN
         RAISE null_value_not_allowed USING MESSAGE = 'SET requires parameter name';
     ELSIF txstore_is_custom(name) THEN
@@ -66,11 +67,12 @@ DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, '
     ELSIF name IN ('bytea_output', 'default_table_access_method', 'default_tablespace', 'standard_conforming_strings', 'xmloption')
         AND value ILIKE txstore_real_current_setting(name) THEN
         RETURN txstore_real_current_setting(name);  -- these have only one value in the store, so nothing changes
-    ELSIF value IS NOT NULL AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND (txstore_is_tuning(name) OR name ~ ('^(timezone'
+    ELSIF (wanted IS NOT NULL OR txstore_is_tuning(name) OR name ~ '^(timezone|intervalstyle|lock_timeout)$')
+        AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND (txstore_is_tuning(name) OR name ~ ('^(timezone'
         '|(date|interval)style|search_path|application_name|client_min_messages|synchronous_commit'
         '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$')) THEN
         BEGIN
-            shown := txstore_real_set_config(name, value, true);
+            shown := txstore_real_set_config(name, wanted, true);
             RAISE no_data_found;
         EXCEPTION WHEN no_data_found THEN END;
     ELSE

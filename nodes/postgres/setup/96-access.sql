@@ -17,7 +17,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'become', 'lend_role',
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
-        'refresh', 'trigrams',
+        'refresh', 'trigrams', 'adapted', 'adapted_statement', 'tokens', 'with_calls',
         'is_stop', 'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_invalidation', 'without_lock')
         AND has_function_privilege('public', oid, 'EXECUTE')
     LOOP

@@ -9,6 +9,7 @@ from psycopg.conninfo import make_conninfo
 
 from tests.nodes.sql.differential import DatabasePair, PostgresClient, database_pair
 from tests.nodes.sql.script_runs import mismatch
+from tests.support.waiting import TIMEOUT_MS
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +34,7 @@ def sessions(admins):
         admins.run(sql)
 
 
-@pytest.mark.parametrize("name", ["changed_functions"])
+@pytest.mark.parametrize("name", ["changed_functions", "dynamic_sql"])
 def test_a_script_gets_the_answers_of_postgresql(sessions, name):
     script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
     lines = [line for line in script.splitlines() if not line.startswith("--")]
@@ -55,3 +56,18 @@ def test_no_change_of_a_function_leaves_duplicates_or_rebuilds_the_index_of_anot
     for sql in ("RESET ROLE", "ALTER TABLE spans OWNER TO CURRENT_USER", "SET ROLE script_runner"):
         sessions.run(sql)
     assert "of another role" in sessions.ours.query(define(1)).message
+
+
+def test_code_changes_and_resets_the_settings_of_its_session_and_notifies_it(sessions):
+    for sql in (
+        "SET lock_timeout = '5s'",
+        "LISTEN bell",
+        "DO $$ BEGIN EXECUTE 'RESET lock_timeout; NOTIFY Bell, ''once'''; SET TIME ZONE 'Asia/Tokyo'; END $$",
+        "DO $$ BEGIN SET LOCAL work_mem = '8MB'; SET LOCAL timezone TO DEFAULT; EXECUTE 'NOTIFY bell, ''twice''';"
+        " CREATE TABLE made AS SELECT '2020-01-01'::timestamptz AS at; END $$",
+    ):
+        sessions.run(sql)
+    assert not mismatch(sessions, "SELECT at::text, current_setting('lock_timeout') FROM made")
+    for client in sessions:
+        heard = client.connection.notifies(timeout=TIMEOUT_MS / 1000, stop_after=2)
+        assert [notification.payload for notification in heard] == ["once", "twice"]

@@ -33,8 +33,8 @@ CREATE TABLE undone AS SELECT run('CREATE TABLE undone2 ()') -- refused
 SELECT run('CREATE TEMP TABLE undone ()') -- refused
 CREATE FUNCTION drawn() RETURNS FLOAT LANGUAGE plpgsql AS $$ BEGIN CREATE TABLE undone (a FLOAT); INSERT INTO undone VALUES (random()); RETURN (TABLE undone); END $$
 SELECT drawn() -- refused
-CREATE FUNCTION zoned() RETURNS INT SET timezone = 'Asia/Tokyo' RETURN run('CREATE TABLE undone ()')
-SELECT zoned() -- refused
+CREATE FUNCTION zoned() RETURNS INT SET timezone = 'Asia/Tokyo' RETURN run('CREATE TABLE eastern ()')
+SELECT zoned()
 DO $$ DECLARE n INT := 1; BEGIN CREATE TABLE undone AS SELECT n; END $$ -- refused
 SELECT what FROM log ORDER BY id
 SELECT schemaname, tablename FROM pg_tables WHERE schemaname IN ('public', 'other') AND tablename !~ '^txstore'

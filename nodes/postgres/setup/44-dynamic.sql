@@ -1,0 +1,73 @@
+-- Adapts dynamic SQL when it runs, as catalog/bodies.py does with the rest of a body. The sandbox judges the result,
+-- and so refuses whatever these functions miss.
+
+-- Splits a text into tokens, which include spaces and comments. A regular expression cannot find the end of a dollar
+-- quote, a nested comment or a continued string with escapes. So such a token has the whole rest of the text.
+CREATE FUNCTION pg_catalog.txstore_tokens(script text) RETURNS text[] IMMUTABLE LANGUAGE sql RETURN ARRAY(
+    SELECT token[1] FROM regexp_matches(script COLLATE "C", $r$(?xi)
+        \s+ | --[^\n\r]* | /\*(?:[^*]|\*+[^*/])*(?:\*+/|/\*.*) | "(?:[^"]|"")*" | '(?:[^']|'')*'
+        | e'(?:[^'\\]|\\.|'')*'(?:\s+'.*|\s*--.*)? | \$(?:[a-z_\u0080-\U0010ffff][\w\u0080-\U0010ffff]*)?\$.*
+        | [\w\u0080-\U0010ffff][\w$\u0080-\U0010ffff]* | .$r$, 'g') AS token);
+
+-- Turns the keywords for the clock and the session into calls. It leaves out those that may be the alias of a column.
+CREATE FUNCTION pg_catalog.txstore_with_calls(tokens text[]) RETURNS text IMMUTABLE LANGUAGE sql RETURN (
+    WITH numbered AS (SELECT token COLLATE "C", n FROM unnest(tokens) WITH ORDINALITY AS t (token, n)),
+        words AS (SELECT n, lower(token) AS word, lag(lower(token), 1, '') OVER (ORDER BY n) AS before,
+            lead(lower(token), 1, '') OVER (ORDER BY n) AS after FROM numbered WHERE token !~ '^(\s|--|/\*)'),
+        calls AS (SELECT n, format('"%s"%s', word, CASE WHEN after <> '(' THEN '()' END) AS call FROM words
+            WHERE word ~ '^(current_(timestamp|date|time|catalog)|localtime(stamp)?|session_user)$' AND before NOT IN ('as', '.')
+                AND (after !~ '^([,)]|from|into|where|union|intersect|except|order|limit|)$' OR before ~ (
+                    '^([-+*/<>=~!@#%^&|`?(\[,:]|all|and|between|both|by|distinct|else|from|having|in|on|or|returning'
+                    '|select|symmetric|to|zone)$')))
+    SELECT string_agg(coalesce(call, token), '' ORDER BY n) FROM (
+        SELECT n, max(token) AS token, max(call) AS call
+        FROM (SELECT n, token, NULL FROM numbered UNION ALL SELECT n, NULL, call FROM calls) AS both_kinds (n, token, call)
+        GROUP BY n) AS merged);
+
+-- Turns a SET or a RESET of one setting into set_config, which reaches the session, or refuses it.
+CREATE FUNCTION pg_catalog.txstore_without_set(statement text) RETURNS text STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|\d+(?:\.\d+)?|"(?:[^"]|"")+"|'(?:[^']|'')*')$r$;
+    written text := regexp_replace(regexp_replace(statement COLLATE "C",
+        '^\s*reset\s+(?!(?:all|role)\M)([\w.]+)\s*$', 'SET \1 TO DEFAULT', 'i'),
+        $r$^(\s*set\s+(?:session\s+|local\s+)?)time\s+zone(?=\s*'|\s+default\M)$r$, '\1timezone TO', 'i');
+    parts text[] := regexp_match(written COLLATE "C", format(
+        '^\s*set\s+(?:session\s+|(local)\s+)?([a-z_][\w.]*)\M\s*(?:=|to\M)\s*(?:default|(%1$s(?:\s*,\s*%1$s)*))\s*$', item), 'i'); BEGIN
+    IF parts IS NULL THEN RETURN statement; END IF;
+    RETURN format('SELECT WHERE pg_catalog.set_config(%L, %L, %L) IS NULL', parts[2], (
+        SELECT string_agg(CASE lower(parts[2] COLLATE "C") WHEN 'search_path' THEN quote_ident(value) ELSE value END, ', ' ORDER BY n)
+        FROM regexp_matches(parts[3] COLLATE "C", item, 'gi') WITH ORDINALITY AS m (word, n), LATERAL (SELECT CASE
+            WHEN word[1] ~ '^''' THEN replace(left(substr(word[1], 2), -1), '''''', '''') WHEN word[1] ~ '^\d' THEN word[1]
+            ELSE (parse_ident(word[1]))[1] END) AS v (value)), parts[1] IS NOT NULL);
+END $$;
+
+-- Adapts one statement. A replayed one (41-replay.sql) will be planned like a client's, so only its NOTIFY changes.
+CREATE FUNCTION pg_catalog.txstore_adapted_statement(tokens text[], is_replayed bool) RETURNS text STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE words text[] := ARRAY(SELECT t FROM unnest(tokens) AS t WHERE t COLLATE "C" !~ '^(\s|--|/\*)');
+    command text := lower(words[1] COLLATE "C"); plain text; BEGIN
+    IF command = 'notify' AND words[2] COLLATE "C" ~ '^[^[:punct:][:digit:]]|^["_]'
+        AND (cardinality(words) = 2 OR cardinality(words) = 4 AND words[3] = ',' AND words[4] ~* '^e?''') THEN
+        RETURN format('SELECT WHERE pg_catalog.pg_notify(%L, %s) IS NULL', (parse_ident(words[2]))[1]::name, coalesce(words[4], ''''''));
+    ELSIF command IN ('set', 'reset', 'lock') AND NOT is_replayed THEN
+        plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE t END, '' ORDER BY n)
+            FROM unnest(tokens) WITH ORDINALITY AS u (t, n);
+        RETURN txstore_without_lock(txstore_without_set(plain));
+    ELSIF command IN ('select', 'with', 'insert', 'update', 'delete', 'merge', 'values', 'call', '(') AND NOT is_replayed THEN
+        RETURN txstore_with_calls(tokens);
+    END IF;
+    RETURN array_to_string(tokens, '');
+END $$;
+
+-- Returns what to run in place of a text with any number of statements.
+CREATE FUNCTION pg_catalog.txstore_adapted(script text, is_replayed bool DEFAULT false) RETURNS text STABLE STRICT LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
+    IF script COLLATE "C" !~* '(^|[;/\n\r])\s*((re)?set|lock|notify)\M|\m(current_(time|date|catalog)|localtime|session_user)' THEN
+        RETURN script;
+    END IF;
+    RETURN string_agg(txstore_adapted_statement(tokens, is_replayed), ';' ORDER BY number) FROM (
+        SELECT number, coalesce(array_agg(token ORDER BY n) FILTER (WHERE token <> ';'), '{}') AS tokens FROM (
+            SELECT token, n, count(*) FILTER (WHERE token = ';') OVER (ORDER BY n) AS number
+            FROM unnest(txstore_tokens(script)) WITH ORDINALITY AS t (token, n)) AS counted
+        GROUP BY number) AS statements;
+END $$;
