@@ -31,6 +31,7 @@ MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 SHORT_TOKENS = 100  # only a command with fewer is cached, or taken for a call of a session function
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_CASTS = 500
+CACHED_PLACEHOLDERS = 1_000  # the commands of a text with more are not cached
 CACHED_BYTES = 32 << 20  # the memory of the cached commands
 CACHED_QUERY_CHARACTERS = 50_000  # the commands of a longer text are not cached
 CACHED_CHARACTERS = 10_000  # the same for a command with casts, and for the short path
@@ -205,13 +206,16 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     shape, if other literals would change only its `sql`. That excludes DDL, malformed statements, and commands that
     keep tokens or placeholders, whose positions would move.
     """
-    token_count = sum([2 + len(command.tokens) + len(command.placeholders) for command in commands])
+    token_count = sum([2 + len(command.tokens) for command in commands])
+    placeholder_count = sum([len(command.placeholders) for command in commands])
     if len(text) > CACHED_QUERY_CHARACTERS or token_count >= SHORT_TOKENS or any(map(_names_savepoint, commands)):
+        return
+    if placeholder_count > CACHED_PLACEHOLDERS:
         return
     bare = without_comments(text)
     if len(bare) < len(text):
         commands = _moved(commands, bare, uncommented(text).new_offset)
-    _cache.put((user, bare), commands, 2 * getsizeof(bare) + TOKEN_BYTES * token_count)
+    _cache.put((user, bare), commands, 2 * getsizeof(bare) + TOKEN_BYTES * (token_count + placeholder_count))
     if len(commands) != 1 or (command := commands[0]).sql != bare.strip(PADDING):
         return
     if command.kind != CommandKind.DDL and not (command.tokens or command.placeholders or command.is_malformed):

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.pgwire import commands
 from nodes.sql import literals
 from nodes.sql.binding import Binder
 from tests.sim.lockstep import lockstep, roles_sql
@@ -48,3 +49,11 @@ def test_a_text_with_new_literals_is_scanned_and_bound_once(
     ):
         run(first + 2)
     assert (lexer.split_literals.cache_info().misses - scans, split.call_count, bound.call_count) == (1, 1, 1)
+
+
+def test_a_repeated_text_with_many_parameters_is_not_tokenized_again(session: SimSession) -> None:
+    marks = ", ".join([f"${number}" for number in range(1, 201)])
+    messages = [parse(f"SELECT count(*) FROM orders WHERE total IN ({marks})"), bind(*[b"-1"] * 200), execute(), SYNC]
+    assert session.run(*messages) == [["0"], "SELECT 1"]
+    with patch.object(commands, "split", side_effect=AssertionError):
+        assert session.run(*messages) == [["0"], "SELECT 1"]
