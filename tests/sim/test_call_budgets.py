@@ -36,16 +36,16 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 
 # Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
-    "read by key": (320, [BY_KEY]),
-    "prepared read by key": (330, [PREPARED]),
+    "read by key": (315, [BY_KEY]),
+    "prepared read by key": (315, [PREPARED]),
     "read by a unique column": (960, [BY_UNIQUE]),
     "join by keys": (1_220, [JOIN]),
     "first rows of an index": (1_810, [NEWEST]),
     "update by key": (1_280, [UPDATE]),
     "save()": (1_310, [SAVE]),
     "insert": (4_070, [INSERT]),
-    "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_200, [BY_KEY, UPDATE, INSERT]),
+    "transfer on one shard": (2_480, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "transaction of three": (6_170, [BY_KEY, UPDATE, INSERT]),
 }
 
 
