@@ -7,7 +7,10 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.core.work import ReadRows
+from nodes.sql.gather import costs
 from tests.sim.env.runtime import SimEnvironment
+from tests.sim.env.stores import SimEngine
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
@@ -53,6 +56,21 @@ def test_only_the_scan_of_a_large_table_needs_workers(
 ) -> None:
     answers, tasks = run_again(session, sql)
     assert (answers[:-1], len(tasks)) == (rows, task_count)
+
+
+def test_the_shards_scan_if_an_index_has_a_large_share_of_the_rows(session: SimSession) -> None:
+    with patch.object(costs, "FEW_ENTRIES", 100):
+        answers, tasks = run_again(session, "SELECT count(*) FROM pages WHERE rank <= 150 AND md5(slug) <> ''")
+    assert answers[0] == ["150"]
+    assert [task.fragments[-1].is_scan for task in tasks if isinstance(task, ReadRows)] == [True, True]
+
+
+def test_lists_of_keys_with_similar_lengths_share_their_sql(session: SimSession) -> None:
+    sql = "SELECT count(*), md5('') FROM pages WHERE id IN ({})"
+    with patch.object(SimEngine, "read", autospec=True, side_effect=SimEngine.read) as read:
+        for count in range(40, 60):
+            assert session.run(sql.format(", ".join(map(str, range(1, count + 1)))))[0][0] == str(count)
+    assert len({call.args[1].sql for call in read.call_args_list if call.args[1].point}) <= 5
 
 
 def test_a_local_scan_has_the_write_that_was_just_committed_through_another_node(session: SimSession) -> None:

@@ -78,6 +78,7 @@ MAX_CHANGED_ROWS = 50_000
 MAX_CHANGED_BYTES = 5 * MAX_ROW_BYTES // 2
 
 MAX_PIPELINED_BYTES = 1 << 20  # of the packed rows; escaping may multiply them
+MAX_LOADED_ENTRIES = 10_000  # of one table's indexes; more take longer than suspending those that are not needed
 MAX_GENERIC_ARRAY_CHARACTERS = 500
 
 # These limit a page of a spooled result.
@@ -540,12 +541,14 @@ class Evaluation:
         that may be written.
 
         Suspending the tables' rules (loader.py) takes milliseconds. So that happens only after one of them has refused
-        a stored row, or if they would run a user's code.
+        a stored row, if they would run a user's code, or if their indexes would take longer.
         """
         entries = self._database.entries
         self._has_left = False
         tables = [stored.table for stored in self._plan.tables]
-        if self._enter is not None or not any(routines.is_checked_by_routine(entries, table) for table in tables):
+        if self._enter is not None or not (
+            self._with_costly_indexes() or any(routines.is_checked_by_routine(entries, table) for table in tables)
+        ):
             try:
                 return self._try_to_fill(suspends=False)
             except BadRequest, ConstraintViolation, NotSupported, TooLarge:
@@ -564,6 +567,26 @@ class Evaluation:
                     with suppress(ConstraintViolation):  # a projection has left out a column that is NOT NULL
                         report_damage(self._database, stored.table, batch)
             raise
+
+    def _with_costly_indexes(self) -> list[int]:
+        """Returns the tables with unused columns whose rows would get many entries in PostgreSQL's indexes."""
+        tables = self._plan.tables
+        entry_counts = {at: len(self._rows[at]) * len(tables[at].indexes) for at in self._plan.loaded_columns}
+        return [at for at, count in entry_counts.items() if count > MAX_LOADED_ENTRIES]
+
+    def _unused_indexes_sql(self, at: int, keeps_any_kind: bool = True) -> str:
+        """Returns an expression for the ids of a table's indexes that have columns which the statement does not use.
+
+        Unless it `keeps_any_kind`, it also has all that are no B-trees.
+        """
+        name = quote_literal(self._plan.tables[at].table.sql_name)
+        return f"txstore_other_indexes({name}, {self._used_columns_sql(at)}, {keeps_any_kind})"
+
+    def _used_columns_sql(self, at: int) -> str:
+        """Returns an array with PostgreSQL's numbers of the columns that the statement uses."""
+        table = self._plan.tables[at].table
+        used = self._plan.projections.get(at, table.visible)
+        return f"ARRAY{[number for number, column in enumerate(table.visible, 1) if column in used]}::int2[]"
 
     def _batches(self, at: int) -> Iterator[list[Row]]:
         """Yields the rows of one table, in batches that fit in memory."""
@@ -645,7 +668,10 @@ class Evaluation:
         ]
         script += copies if suspends else loader.without_triggers(self._database, firing, copies)
         script.append(script_of(queries))
-        script += [self._resume_sql() if suspends else "", self._session_sql()]
+        if suspends:
+            skipped = ["'{}'", *map(self._unused_indexes_sql, self._with_costly_indexes())]
+            script.append(self._resume_sql(" || ".join(skipped)))
+        script.append(self._session_sql())
         return self._database.connection.run("; ".join(script), [data for _, data in fills])
 
     def _begin_sql(self) -> str:

@@ -107,13 +107,10 @@ class ExternalEvaluation(Evaluation):
         skipped_indexes = ["'{}'"]
         for at, table in enumerate(tables):
             name = quote_literal(table.sql_name)
-            loaded = plan.projections.get(at, table.visible)
-            numbers = [number for number, column in enumerate(table.visible, 1) if column in loaded]
             # A table that is only read may lack the columns that the statement does not use, and their indexes.
             if at not in plan.written:
-                script.append(f"CALL txstore_allow_nulls({name}, ARRAY{numbers}::int2[])")
-                is_small = len(self._task.files[at]) <= SMALL_FILES
-                skipped_indexes.append(f"txstore_other_indexes({name}, ARRAY{numbers}::int2[], {is_small})")
+                script.append(f"CALL txstore_allow_nulls({name}, {self._used_columns_sql(at)})")
+                skipped_indexes.append(self._unused_indexes_sql(at, len(self._task.files[at]) <= SMALL_FILES))
             script += [loader.copy_in(table, [])[0], loader.analyze_sql(table.sql_name)]
         script.append(self._resume_sql(" || ".join(skipped_indexes)))
         for at, stored in enumerate(self._written):

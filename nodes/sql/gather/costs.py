@@ -32,6 +32,10 @@ FEW_KEYS = 100  # a unique key with at most this many values is taken without an
 # MAX_ENTRIES rows, or one in MAX_ENTRY_RATIO of a large table.
 MAX_ENTRIES = 5_000
 MAX_ENTRY_RATIO = 25
+# A read without locks turns to a scan sooner (`is_slower_than_scan`). An entry takes as long as SCANNED_PER_ENTRY wide
+# rows, but up to FEW_ENTRIES always count as faster.
+FEW_ENTRIES = 1_000
+SCANNED_PER_ENTRY = 15
 SORTED_AGAIN_ROWS = 500.0  # see `_Estimate._limit`
 UNKNOWN_SELECTIVITY = 0.9  # of the conditions that no statistics describe; it is high, because a reader can try again
 _LAST_CHARACTER = "\U0010ffff"
@@ -103,6 +107,17 @@ def is_known(statistics: TableStatistics) -> bool:
 def max_entries(statistics: TableStatistics) -> int:
     """Returns the number of entries beyond which a scan is faster than their lookups."""
     return max(MAX_ENTRIES, statistics.rows // MAX_ENTRY_RATIO if is_known(statistics) else 0)
+
+
+def is_slower_than_scan(choice: Choice, row_filter: RowFilter, statistics: TableStatistics) -> bool:
+    """Returns whether the gateway would need longer for the entries of an index than the shards for a scan.
+
+    With a limit, only the entries of unwanted rows count, because a scan would send the first rows of each shard.
+    """
+    if row_filter.is_locking or not is_known(statistics):
+        return False
+    entries = choice.returned - (choice.matches if choice.limit else 0)
+    return entries > max(FEW_ENTRIES, statistics.rows / SCANNED_PER_ENTRY)
 
 
 def choose(

@@ -37,6 +37,7 @@ MAX_WINDOW_FACTOR = 8  # a LIMIT of more than this many times `ReadContext.max_r
 MISESTIMATE_FACTOR = 4  # an index gives way to the next one if it finds this many times the entries of either estimate
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 MAX_CACHED_TABLES = 2_048  # what follows from a definition is kept for so many tables and indexes
+MAX_PADDED_VALUES = 1_024  # see `padded`
 KEY_BYTES = 20  # each value of a key adds this to the `size` of a `BuildFragments`
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
@@ -152,6 +153,7 @@ def _unbuilt_plan(
         choice = Choice(path, path.prefixes(row_filter), 0.0, 0.0, 0.0, row_filter.limit)
         return _table_plan(context, table, choice, replace(row_filter, tries=0))
     *by_index, direct = costs.choose(stored, row_filter, statistics)
+    by_index = [choice for choice in by_index if not costs.is_slower_than_scan(choice, row_filter, statistics)]
     is_known = costs.is_known(statistics)
     plan = _table_plan(context, table, direct, row_filter)
     skips_many = direct.offset > max(costs.FEW_KEYS, direct.limit - direct.offset)
@@ -274,6 +276,19 @@ def _locator(table: TableDef, depth: int) -> tuple[KeyLocator, bool]:
     return KeyLocator(table, prefix, depth), table.id != CATALOG_TABLE and set(table.shard_by) <= set(prefix)
 
 
+def padded(context: ReadContext, keys: Tuples) -> Tuples:
+    """Repeats the last key until their number is one of 1, 2, 4, 8, 12, 16, 24, 32, 48 and so on.
+
+    Each number gives another text, and SQLite takes longer to prepare that than to run it. FOR KEY SHARE keeps its
+    keys, because it counts them (nodes/gateway/execution/row_marks.py).
+    """
+    count = len(keys)
+    if count < 3 or count * len(keys[0]) > MAX_PADDED_VALUES or context.row_mode == LockMode.KS:
+        return keys
+    step = max(4, 1 << count.bit_length() >> 2)
+    return keys + keys[-1:] * (-count % step)
+
+
 def locks_of(context: ReadContext, table: TableDef, paths: list[list[bytes]]) -> list[Lock]:
     """Returns the locks for reading the keys or key prefixes with these `paths` (`KeyLocator.locate`).
 
@@ -302,7 +317,7 @@ class _Search:
     so the rest of their text is built once."""
 
     def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
-        self._statement = context.statement
+        self._context = context
         self._table = table
         self._names = names = key_expressions(table, None)
         self._keyed = list(names[: len(keys[0])])
@@ -340,14 +355,16 @@ class _Search:
 
         `share` has the numbers of rows that it skips and returns, where (0, 0) stands for all.
         """
+        value_count = len(self._params) + len(keys) * len(self._keyed) + len(after) + len(self._limits)
+        keys = padded(self._context, keys)
         params = self._params + [value for key in keys for value in key] + after + self._limits
         shape = (len(keys), bool(after), share)
         if shape not in self._texts:
             self._texts[shape] = self._text(len(keys), bool(after), share)
         sql, snapshot_sql, condition = self._texts[shape]
-        is_narrow = bool(self._keyed) and len(params) <= MAX_KEYS_ON_LOOP
+        is_narrow = bool(self._keyed) and value_count <= MAX_KEYS_ON_LOOP
         return Fragment(
-            self._statement,
+            self._context.statement,
             sql,
             params,
             [(self._table.id, self._table.version)],

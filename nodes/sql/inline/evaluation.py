@@ -54,7 +54,7 @@ FALLBACKS = (StoreError, BudgetExceeded, apsw.Error, ArithmeticError, ValueError
 @cache
 def _connection() -> apsw.Connection:
     """Returns the connection for inline plans, whose limits are stricter than those of `scratch_connection`."""
-    connection = apsw.Connection(":memory:", statementcachesize=256)
+    connection = apsw.Connection(":memory:", statementcachesize=functions.MAX_CACHED_STATEMENTS)
     # A query's plan must not depend on its parameters, or else SQLite would prepare it again for other values.
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
     # An unknown name in double quotes must be an error, and not a string.

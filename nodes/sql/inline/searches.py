@@ -104,6 +104,8 @@ class Lookup:
         count: int,
     ) -> Fragment:
         table = self.table
+        has_few_keys = bool(self._keyed) and len(values) + len(keys) * len(self._keyed) < reads.MAX_KEYS_ON_LOOP
+        keys = reads.padded(context, keys)
         shape = (len(keys), *lengths)
         if shape not in self._texts:
             if len(self._texts) >= MAX_TEXTS:
@@ -113,7 +115,6 @@ class Lookup:
         params = values + [value for key in keys for value in key] + ([count, skipped] if self.order else [count])
         fragment = Fragment(context.statement, sql, params, [(table.id, table.version)], locks, False, snapshot_sql)
         fragment.condition = condition
-        has_few_keys = bool(self._keyed) and len(params) <= reads.MAX_KEYS_ON_LOOP
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
         stops_early = self._stops_early and skipped + count <= reads.MAX_KEYS_ON_LOOP
         fragment.is_narrow = has_few_keys or stops_early or (self._is_index_range and not skipped)

@@ -49,6 +49,7 @@ _MAX_BYTES |= {"pg_fold": -1}  # it may wait for PostgreSQL
 TRUSTED = "pg_trusted()"  # see `register`
 COUNT_ROW = "count_row"  # these two advance a counter and return it (nodes/sql/row_counts.py)
 ROWS_COUNTED = "rows_counted"
+MAX_CACHED_STATEMENTS = 512  # of one connection; an application has hundreds, and apsw allows no more
 
 _local = threading.local()
 
@@ -123,7 +124,7 @@ def scratch_connection() -> apsw.Connection:
     """Returns this thread's empty database, in which the gateway evaluates expressions and merges rows."""
     connection: apsw.Connection | None = getattr(_local, "connection", None)
     if connection is None:
-        connection = _local.connection = apsw.Connection(":memory:")
+        connection = _local.connection = apsw.Connection(":memory:", statementcachesize=MAX_CACHED_STATEMENTS)
         register(connection, LOOP_BUDGET)
     return connection
 

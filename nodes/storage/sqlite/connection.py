@@ -121,7 +121,6 @@ RESULT_BYTES = MAX_MESSAGE_BYTES
 # A row stays within its page only if it fills at most a quarter of it. Otherwise its rest takes a whole further page,
 # so with SQLite's default of 4 KiB, rows of 1 KB took four times their size. The files of 0.4.0 keep that default.
 PAGE_BYTES = 8 << 10
-_STATEMENT_CACHE_SIZE = 512
 _CACHE_KIB = 5_120
 _CHECKPOINT_BYTES = 16 << 20  # the WAL grows to this size before a checkpoint, which syncs and should be rare
 _WAL_KEPT_BYTES = 32 << 20
@@ -281,7 +280,7 @@ class SqliteConnection:
 def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection:
     """Opens a replica's file, or an in-memory database. Raises ReplicaStopped if the file cannot be read."""
     try:
-        db = apsw.Connection(str(path or ":memory:"), statementcachesize=_STATEMENT_CACHE_SIZE)
+        db = apsw.Connection(str(path or ":memory:"), statementcachesize=functions.MAX_CACHED_STATEMENTS)
     except STORAGE_ERRORS as error:
         raise storage_error(error, path) from error
     try:
@@ -321,7 +320,7 @@ def open_attached(path: Path) -> SqliteConnection:
     """Opens an in-memory database with a replica's file attached read-only as `store`, for a worker
     process (view.py)."""
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
-    db = apsw.Connection(":memory:", flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
+    db = apsw.Connection(":memory:", flags=flags, statementcachesize=functions.MAX_CACHED_STATEMENTS)
     db.execute("ATTACH ? AS store", (f"{path.absolute().as_uri()}?mode=ro",))
     db.execute(f"PRAGMA store.cache_size = -{_CACHE_KIB}")
     require_checksums(db, "store")

@@ -140,7 +140,7 @@ class LeaderReads:
         ts = max(state.largest_ts, state.watermarks.horizon)
         for fragment in message.fragments:  # a prepared name may be committed above `ts`
             is_contended = is_contended or state.may_have_any(fragment.absent, NO_TIMESTAMP)
-        rows = None if is_contended or not ts else self.reader.try_inline(message.fragments, ts)
+        rows = None if is_contended or not ts else self.reader.read_on_loop(message.fragments, ts)
         if rows is None:
             self.reader.refuse(message, RefusalCause.BUSY)
         else:
@@ -347,10 +347,12 @@ class LocalReader:
         self._running[key] = work, self.host.work(work, message.user, message.timeout_ms, callback)
 
     def try_inline(self, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
+        """Works like `read_on_loop`, but also returns None if the fragments need a worker."""
+        return self.read_on_loop(fragments, ts) if self._suits_loop(fragments) else None
+
+    def read_on_loop(self, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Reads on the event loop. Returns None for any failure, which an ordinary read will then handle."""
         try:
-            if not self._suits_loop(fragments):
-                return None
             self.state.flush_for(fragments)
             if self._stale_version(fragments, ts) is not None:
                 return None
