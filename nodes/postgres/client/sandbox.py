@@ -108,9 +108,6 @@ class Sandbox:
         # The statement is ours or the client's own, and not part of any code.
         if not stack or not user_frames(stack):
             return ""
-        # The code could call the routine at once, before its setting is bounded (catalog/bodies.py).
-        if utility in _DEFINES_ROUTINE and "work_mem" in map(str.lower, _SETTING.findall(tree)):
-            return "a SET clause for work_mem in a definition within a function or a DO block: send it by itself"
         # The only utility statement that code may always run is a CALL of a user's procedure.
         if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
             return self._on_utility(utility, stack)

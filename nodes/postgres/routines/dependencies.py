@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
@@ -45,7 +45,8 @@ _UNREPEATABLE = "^(gen_salt|pgp_..._encrypt.*)$"
 
 
 class Dependencies:
-    """Completes the `outcome` of a run from its reports. `code` has the routines that the run may have called.
+    """Completes the `outcome` of a run from its reports. `code` has the routines that the run may have called, and
+    `acting_roles` returns the roles as which it may have run.
 
     If the run has done something forbidden, that refusal becomes its error, instead of being raised. So the gateway
     reports it only if the run had all its rows: with more rows, the code might have taken another branch.
@@ -59,7 +60,9 @@ class Dependencies:
         outcome: CodeResult,
         code: list[TableDef],
         guard: withholding.Guard,
+        acting_roles: Callable[[], set[int]],
     ) -> None:
+        self._acting_roles = acting_roles
         self._guard = guard
         self._database = database
         self._work = work
@@ -234,16 +237,25 @@ class Dependencies:
         return statements
 
     def _permitted(self, statements: list[tuple[Node, Executions]]) -> list[tuple[Node, Executions]]:
-        """Returns the statements up to the first one whose privileges are missing or not proven yet
-        (nested_privileges.py).
+        """Returns the statements up to the first one whose privileges are missing or not proven yet, and without those
+        that were certainly denied (nested_privileges.py).
         """
         if self._database.is_admin:
             return statements
         privileges = NestedPrivileges(self._database, self._recorder, [statement for statement, _ in statements])
-        count, self._discovery.probed = privileges.check(self._discovery.probed, self._outcome.has_timed_out)
+        count, self._discovery.probed = privileges.check(
+            self._discovery.probed, self._outcome.has_timed_out, self._has_one_role
+        )
         if privileges.refusal:  # it comes before any other
             self._refusal = NotSupported(privileges.refusal)
-        return statements[:count]
+        self._recorder.forget_plans(privileges.never_run)
+        return [statement for at, statement in enumerate(statements[:count]) if at not in privileges.never_run]
+
+    def _has_one_role(self) -> bool:
+        """Returns whether all code has run as the caller, with the privileges that this had at the start."""
+        if self._recorder.changes_schema or self._recorder.refreshed:
+            return False
+        return self._acting_roles() == {self._plan.context.role_id}
 
     def _closed_tables(self, statements: list[Node]) -> set[str]:
         """Decides whether the statement is guarded. Returns the names of the scanned tables that a later run would have

@@ -3,15 +3,20 @@
 PostgreSQL reports a plan before it checks the privileges, and does not report a denial that a handler catches. Nor does
 a plan name its role, which SECURITY DEFINER, foreign keys and deferred triggers change. So if the caller's privileges
 are not enough, the run is repeated with *probes* on the tables (setup/42-probes.sql), which report that role.
+
+A plan that was denied stays cached, and another role could run it without a report. So the run goes on past a denial
+only if it has a single role.
 See docs/architecture/sql.md#functions-and-triggers.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.routines.recorder import Recorder
+from nodes.postgres.routines.recorder import Recorder, has_scan
 from nodes.sql import tree
 from nodes.sql.schema import EntryKind
 from nodes.sql.tree import CmdType, Node, RTEKind
@@ -22,7 +27,8 @@ class NestedPrivileges:
     """Checks the privileges for the statements that code has planned in one run.
 
     `statements` are the parsed `recorder.plans`, in the same order, although the last ones may be missing. Methods name
-    a statement by its position there. The *caller* is the role of the client's own statement.
+    a statement by its position there. The *caller* is the role of the client's own statement. `never_run` gets the
+    statements that PostgreSQL has certainly denied.
     """
 
     def __init__(self, database: EmbeddedDatabase, recorder: Recorder, statements: list[Node]) -> None:
@@ -31,12 +37,13 @@ class NestedPrivileges:
         self._statements = statements
         self._roles = [recorder.planners[shape] for shape in recorder.plans]
         self.refusal = ""
+        self.never_run: set[int] = set()
 
-    def check(self, probed: set[str], has_timed_out: bool) -> tuple[int, set[str]]:
+    def check(self, probed: set[str], has_timed_out: bool, has_one_role: Callable[[], bool]) -> tuple[int, set[str]]:
         """Returns how many of the statements may have their rows read, and the names of the tables that need probes.
 
         `probed` has the tables that had probes in this run. If a role has lacked a privilege, so that a handler must
-        have caught that error, this also sets `refusal`.
+        have caught that error, this also sets `refusal`, unless the run `has_one_role`.
         """
         # The caller's own privileges are not enough for these statements, but they may have run as another role.
         unproven = self._denied([(at, str(self._database.context.role_id)) for at in range(len(self._statements))])
@@ -45,10 +52,21 @@ class NestedPrivileges:
             return min(unproven), probed | needed
         denied = self._denied([(at, role) for at in unproven for role in self._roles[at] if role])
         denied |= {at: name for at, name in unproven.items() if not self._has_known_role(at)}
+        if denied and has_one_role():
+            self.never_run = set(filter(self._is_callers, denied))
+            denied = {at: name for at, name in denied.items() if at not in self.never_run}
         if denied and not has_timed_out:  # else the statement may not have begun, and another run follows
             name = denied[min(denied)]
-            self.refusal = f"an exception handler for a missing privilege on {name}: use has_table_privilege"
+            feature = f"an exception handler for a missing privilege on {name}, beside the code of another role"
+            self.refusal = f"{feature}: use has_table_privilege"
         return min(denied, default=len(self._statements)), probed
+
+    def _is_callers(self, at: int) -> bool:
+        """Returns whether only the caller has planned the statement. PostgreSQL checks a foreign key as its table's
+        owner, by a scan. A statement without a scan reports no role.
+        """
+        roles = self._roles[at] - {str(self._database.context.role_id)}
+        return not roles or (roles == {""} and not has_scan(list(self._recorder.plans)[at]))
 
     def _denied(self, runs: list[tuple[int, str]]) -> dict[int, str]:
         """Takes pairs of a statement and the id of a role. Maps each statement whose role lacks a privilege to the name

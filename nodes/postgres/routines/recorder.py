@@ -123,6 +123,11 @@ class Recorder(Sandbox):
         """Returns whether the reports were too many to keep their details."""
         return self.versions is None or self._bytes > MAX_EXACT_BYTES
 
+    def forget_plans(self, positions: set[int]) -> None:
+        """Drops the plans at these positions, which have never run."""
+        for shape in [shape for at, shape in enumerate(self.plans) if at in positions]:
+            del self.plans[shape], self.planners[shape], self.readings_before[shape]
+
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         if title == PARSED and not stack:
             self.query = self.query or tree

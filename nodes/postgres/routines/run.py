@@ -81,14 +81,17 @@ class CodeRun(Evaluation):
         outcome.notices = self._recorder.notices
         outcome.seq_starts = self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
-            dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
-            dependencies.add(self._locked_ids, self._before, whole)
+            self._dependencies().add(self._locked_ids, self._before, whole)
             outcome.profile = self._profile()
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
-                dependencies = Dependencies(database, self._work, self._recorder, outcome, self._code, self._guard)
-                dependencies.add([], self._before, whole)
+                self._dependencies().add([], self._before, whole)
         return outcome
+
+    def _dependencies(self) -> Dependencies:
+        return Dependencies(
+            self._database, self._work, self._recorder, self._outcome, self._code, self._guard, self._acting_roles
+        )
 
     def _profile(self) -> ExecutionProfile | None:
         """Returns what the statement's next execution should expect if this run counts, or None if that is unknown."""

@@ -74,6 +74,18 @@ CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE pl
 END $$;
 REVOKE EXECUTE ON FUNCTION txstore_check_ddl FROM PUBLIC;
 CREATE EVENT TRIGGER txstore_check_ddl ON ddl_command_end EXECUTE FUNCTION txstore_check_ddl();
+-- Code could call a routine that it has defined before catalog/bodies.py has bounded its work_mem. So the routine lacks that
+-- clause for the rest of the run. The replay defines it with the clause.
+CREATE FUNCTION pg_catalog.txstore_bound_memory() RETURNS event_trigger SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    IF txstore_real_current_setting('log_parameter_max_length') <> '-1' THEN  -- see txstore_begin_recording
+        UPDATE pg_proc SET proconfig = nullif(ARRAY(SELECT each FROM unnest(proconfig) AS each WHERE each !~ '^work_mem='), '{}')
+            WHERE oid IN (SELECT objid FROM pg_event_trigger_ddl_commands() WHERE classid = 'pg_proc'::regclass);
+    END IF;
+END $$;
+REVOKE EXECUTE ON FUNCTION txstore_bound_memory FROM PUBLIC;
+CREATE EVENT TRIGGER txstore_bound_memory ON ddl_command_end WHEN TAG IN ('CREATE FUNCTION', 'CREATE PROCEDURE',
+    'ALTER FUNCTION', 'ALTER PROCEDURE', 'ALTER ROUTINE') EXECUTE FUNCTION txstore_bound_memory();
 ALTER TABLE pg_event_trigger RENAME TO txstore_real_pg_event_trigger;
 CREATE VIEW pg_catalog.pg_event_trigger AS SELECT *, tableoid, '2'::xid AS xmin FROM txstore_real_pg_event_trigger WHERE false;
 GRANT SELECT ON pg_catalog.pg_event_trigger TO PUBLIC;

@@ -35,6 +35,7 @@ LONG_SCRIPTS = (
     "extensions",
     "hidden_dependencies",
     "changed_functions",
+    "defining_code",
     "dynamic_sql",
 )
 

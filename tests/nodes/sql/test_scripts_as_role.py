@@ -34,12 +34,30 @@ def sessions(admins):
         admins.run(sql)
 
 
-@pytest.mark.parametrize("name", ["changed_functions", "dynamic_sql"])
+@pytest.mark.parametrize("name", ["changed_functions", "dynamic_sql", "defining_code"])
 def test_a_script_gets_the_answers_of_postgresql(sessions, name):
     script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
     lines = [line for line in script.splitlines() if not line.startswith("--")]
     found = [line + diff for line in lines if (diff := mismatch(sessions, line))]
     assert not found, "\n".join(found)
+
+
+def test_a_handler_catches_a_missing_privilege_unless_another_role_could_run_its_plan(sessions):
+    for sql in (
+        "RESET ROLE",
+        "CREATE TABLE secrets (id int PRIMARY KEY); INSERT INTO secrets VALUES (1), (2)",
+        "CREATE TABLE tries (id int REFERENCES secrets); GRANT ALL ON tries TO script_runner",
+        "CREATE FUNCTION counted() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT count(*) FROM secrets); END'",
+        "CREATE FUNCTION as_owner() RETURNS int SECURITY DEFINER RETURN counted()",
+        "SET ROLE script_runner",
+    ):
+        sessions.run(sql)
+    tried = "BEGIN {}; EXCEPTION WHEN insufficient_privilege THEN INSERT INTO tries VALUES ({}); END;".format
+    sessions.run(f"DO $$ BEGIN {tried('PERFORM counted()', 1)} {tried('INSERT INTO secrets VALUES (3)', 2)} END $$")
+    sessions.run(f"DO $$ BEGIN {tried('DELETE FROM secrets', '(SELECT max(id) FROM tries)')} END $$")
+    assert not mismatch(sessions, f"DO $$ BEGIN {tried('DELETE FROM secrets', 3)} END $$ -- fails")
+    assert not mismatch(sessions, "TABLE tries")
+    assert not mismatch(sessions, f"DO $$ BEGIN {tried('PERFORM counted()', 'as_owner()')} END $$ -- refused")
 
 
 def test_no_change_of_a_function_leaves_duplicates_or_rebuilds_the_index_of_another_role(sessions):

@@ -293,12 +293,12 @@ def test_code_locks_only_what_its_role_may_use(server: SqlServer, connection: ps
         "PERFORM visit(); OPEN c FOR DELETE FROM hoard RETURNING 1",
         "DELETE FROM door; DELETE FROM hoard",
         "DELETE FROM door; DELETE FROM hinge",
-        "DELETE FROM spyhole",
     )
     block = "DO $$ DECLARE c refcursor; BEGIN {}; EXCEPTION WHEN OTHERS THEN END $$".format
     with server.connect("trudy") as trudy:
         trudy.execute("CREATE TEMP VIEW spyhole AS TABLE hoard")
         assert {sql: outcome(trudy, block(sql)) for sql in attacks} == dict.fromkeys(attacks, "0A000")
+        assert outcome(trudy, block("DELETE FROM spyhole")) == "DO"
         assert trudy.execute("SELECT visit(), peek()").fetchall() == [(1, 1)]
         trudy.execute(block("DELETE FROM door"))
     assert outcome(connection, "TABLE visits UNION ALL TABLE hinge") == [(1,)]

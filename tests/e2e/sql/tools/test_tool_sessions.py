@@ -104,7 +104,7 @@ def test_no_function_gets_more_work_mem_than_a_statement(connection: Connection)
         # A query of the catalogs runs in another embedded database.
         with_catalog = "SELECT modest(), proconfig FROM pg_proc WHERE proname = 'modest'"
         assert answer(connection, with_catalog) == [("32MB", ["work_mem=32MB"])]
-    assert answer(connection, f"DO $do$ BEGIN {define('hasty', '900MB')}; PERFORM hasty(); END $do$") == "0A000"
+        connection.execute(f"DO $do$ BEGIN {define('hasty', '900MB')}; ASSERT hasty() = '32MB'; END $do$")
 
 
 KEYS = """
