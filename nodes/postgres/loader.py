@@ -324,14 +324,6 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
                 raise NotSupported(f"storing this value of the type {column.type.lower()}: store it as text") from error
 
 
-def refuse_unstable(database: EmbeddedDatabase, table: TableDef) -> None:
-    """Raises NotSupported if one of the table's generated columns does not get the same value when it is computed
-    again. A deferred trigger would then see other values than those that were stored.
-    """
-    if database.connection.is_watched and any(column.is_generated for column in table.columns):
-        database.connection.run(f"CALL txstore_refuse_unstable({quote_literal(table.sql_name)})")
-
-
 def refuse_unstable_keys(
     database: EmbeddedDatabase, tables: list[IndexedTable], times: TimeSettings, only_written: bool
 ) -> None:
@@ -494,7 +486,7 @@ def restore_hidden_keys(
     have these keys. Rows with the same values are interchangeable. The columns at the `ignored` positions may differ.
     """
     (position,) = table.primary_key
-    visible = [at for at in table.visible if not table.columns[at].is_generated and at not in ignored]
+    visible = [at for at in table.loaded_columns if at not in ignored]
     keys: dict[str, list[Value]] = {}
     for row in stored:
         keys.setdefault(_content(row, visible), []).append(row[position])

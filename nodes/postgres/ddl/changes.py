@@ -563,8 +563,6 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             states = read_sequences(database, table_pass.sequences) if table_pass.sequences else []
             self._refuse_older_sequences(database)
             loader.refuse_unreadable(database.connection, table_pass.target)
-            if table_pass.copies:
-                loader.refuse_unstable(database, table_pass.target)
             if self.conflicting_rows:
                 self._load_conflicting_rows(database)
         finally:

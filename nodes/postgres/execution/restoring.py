@@ -120,5 +120,5 @@ def _compute(
         database.roll_back({table.sql_name: len(rows)})
     completed = loader.parse_rows(result, table, index_defs, set())
     if table.has_hidden_key:
-        loader.restore_hidden_keys(table, completed, rows)
+        loader.restore_hidden_keys(table, completed, rows, [at for at in table.visible if at not in loaded])
     return completed

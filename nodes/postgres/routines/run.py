@@ -385,8 +385,6 @@ class CodeRun(Evaluation):
         if self._cannot_count():
             self._outcome.lacks_changes = True
             return
-        for stored in self._written:
-            loader.refuse_unstable(self._database, stored.table)
         loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
         super()._add_changes(outcome, before)
 

@@ -140,26 +140,17 @@ CREATE PROCEDURE pg_catalog.txstore_toggle_generated(target regclass, columns te
         WHERE attrelid = target AND attname = ANY(columns) AND attgenerated <> 'v';
 END $$;
 
+-- Does the same for several tables, whose ids are mapped to their columns.
+CREATE PROCEDURE pg_catalog.txstore_toggle_all_generated(columns jsonb) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE target oid; names text[]; BEGIN
+    FOR target, names IN SELECT key, ARRAY(SELECT jsonb_array_elements_text(value)) FROM jsonb_each(columns) LOOP
+        CALL txstore_toggle_generated(target, names);
+    END LOOP;
+END $$;
+
 -- The rows that we load have this xmin. Code runs after a savepoint, so its rows have another one.
 CREATE PROCEDURE pg_catalog.txstore_transaction_id(OUT id xid) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN id := pg_current_xact_id()::xid; END $$;
-
--- txstore_queue_events computes generated columns again, without a session. A function may only claim to be IMMUTABLE.
-CREATE PROCEDURE pg_catalog.txstore_refuse_unstable(target regclass) LANGUAGE plpgsql
-    SET txstore.session = '' SET txstore.now = '' AS $$ DECLARE each record; differs bool; BEGIN
-    FOR each IN SELECT attname, pg_get_expr(adbin, adrelid) AS sql, format_type(atttypid, atttypmod) AS type
-        FROM pg_attribute JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) WHERE attrelid = target AND attgenerated = 's'
-    LOOP
-        EXECUTE format('SELECT pg_catalog.bool_or(CASE WHEN txstore_act_as_owner($1) THEN %I::text COLLATE "C"
-                IS DISTINCT FROM (%s)::%s::text COLLATE "C" END) FROM %s',
-            each.attname, each.sql, each.type, target) INTO differs USING target;
-        CALL txstore_become('txstore');
-        IF differs THEN
-            RAISE feature_not_supported USING MESSAGE = format('the generated column %I, whose function does not always give'
-                ' the same value: fix its time zone with a SET clause, or fill the column by a trigger', each.attname);
-        END IF;
-    END LOOP;
-END $$;
 
 -- Lists the sequences that the transaction has used. No exception releases their locks.
 CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
@@ -223,16 +214,19 @@ CREATE PROCEDURE pg_catalog.txstore_stand_in(id oid) SECURITY DEFINER LANGUAGE p
 END $$;
 
 -- Makes captured events pending again, for stand-ins. Each row is inserted, updated and deleted, and one of these counts.
--- PostgreSQL will run the function as the role that has done that. Generated columns need the search path of loading.
+-- PostgreSQL will run the function as the role that has done that. Generated columns keep the values that they had.
 CREATE PROCEDURE pg_catalog.txstore_queue_events(ids oid[], events json) LANGUAGE plpgsql
     SET search_path = public AS $$
 DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE oid = ANY(ids));
     rules oid[] := ARRAY(SELECT oid FROM pg_constraint WHERE oid = ANY(txstore_rules(tables, '{}')) AND contype <> 'n');
+    generated jsonb := (SELECT jsonb_object_agg(attrelid, names) FROM (SELECT attrelid, array_agg(attname) AS names
+        FROM pg_attribute WHERE attrelid = ANY(tables) AND attgenerated = 's' GROUP BY attrelid) AS stored);
     id oid; e record; place tid; marking text := 'SET LOCAL txstore.event = %s'; BEGIN
     CALL txstore_suspend(rules);
     CALL txstore_mute(tables, true);
     FOREACH id IN ARRAY ids LOOP CALL txstore_stand_in(id); END LOOP;
     CALL txstore_open_tables(tables, true);
+    CALL txstore_toggle_all_generated(generated);
     FOR e IN SELECT t.oid, (pg_identify_object('pg_class'::regclass, tgrelid, 0)).identity AS target,  -- with its schema
             j ->> 1 AS role, j ->> 2 AS old, j ->> 3 AS new, (
             SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
@@ -253,6 +247,7 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
     END LOOP;
     CALL txstore_become('txstore');
     EXECUTE format(marking, 0);
+    CALL txstore_toggle_all_generated(generated);
     CALL txstore_open_tables(tables, false);
     CALL txstore_resume_constraints();
 END $$;

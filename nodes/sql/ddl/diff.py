@@ -173,7 +173,7 @@ class SchemaDiff:
         for caller in callers:
             if caller.job_id:
                 raise NotSupported("changing a function while an index that calls it is being built: try later")
-            if self._is_restore or caller.kind == EntryKind.TABLE:
+            if self._is_restore:
                 raise NotSupported(f"changing a function that {caller.sql_name} uses: drop that first")
         ids = {entry.name: id for id, entry in self.new.items()}
         existing = [self.old.get(ids[caller.name]) if caller.name in ids else caller for caller in callers]

@@ -25,3 +25,28 @@ CREATE OR REPLACE FUNCTION inner_key(n int) RETURNS int IMMUTABLE LANGUAGE sql A
 CREATE OR REPLACE FUNCTION outer_key(n int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END' -- refused
 DROP FUNCTION inner_key -- refused
 SELECT * FROM items
+-- A generated column keeps its values, also for a deferred trigger, and in rows that differ in nothing else.
+CREATE FUNCTION gross(n int) RETURNS int IMMUTABLE RETURN 2 * n
+CREATE TABLE bills (n int, note text, gross int GENERATED ALWAYS AS (gross(n)) STORED, next int GENERATED ALWAYS AS (n + 1))
+INSERT INTO bills VALUES (1)
+CREATE OR REPLACE FUNCTION gross(n int) RETURNS int IMMUTABLE RETURN 3 * n
+INSERT INTO bills VALUES (1)
+CREATE OR REPLACE FUNCTION gross(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN n * (4 + (now() IS NULL)::int); END'
+INSERT INTO bills VALUES (1)
+CREATE OR REPLACE FUNCTION gross(n int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END' -- refused
+CREATE FUNCTION note_bill() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO items VALUES (100 + OLD.gross, OLD.gross + 3); RETURN NULL; END $$
+CREATE CONSTRAINT TRIGGER noted AFTER UPDATE OR DELETE ON bills INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note_bill()
+UPDATE bills SET note = 'old' WHERE gross + length(md5(n::text)) = 34
+DELETE FROM bills WHERE gross + length(md5(n::text)) = 35
+SELECT * FROM bills
+SELECT * FROM items
+-- A new overload may take over a call in the body.
+CREATE FUNCTION folded(n bigint) RETURNS int IMMUTABLE RETURN 1
+CREATE FUNCTION by_body(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT public.folded(n)'
+CREATE TABLE single (n int)
+CREATE UNIQUE INDEX single_key ON single (by_body(n))
+INSERT INTO single VALUES (5)
+CREATE FUNCTION folded(n int) RETURNS int IMMUTABLE RETURN n
+DROP INDEX single_key; CREATE UNIQUE INDEX single_key ON single (by_body(n)) -- only PostgreSQL
+INSERT INTO single VALUES (1)
+INSERT INTO single VALUES (5) -- fails

@@ -26,7 +26,7 @@ ALTER TABLE t RENAME v TO value
 TABLE t
 SELECT pg_get_triggerdef(oid), tgenabled, obj_description(oid) FROM pg_trigger WHERE NOT tgisinternal
 SELECT oid::regprocedure::text, prokind, proconfig, obj_description(oid) FROM pg_proc WHERE pronamespace = 'public'::regnamespace
-CREATE OR REPLACE FUNCTION twice(a INT) RETURNS INT IMMUTABLE RETURN 3 * a -- refused
+CREATE OR REPLACE FUNCTION twice(a INT) RETURNS INT IMMUTABLE RETURN 3 * a
 CREATE FUNCTION txstore_mine() RETURNS INT RETURN 1 -- refused
 ALTER FUNCTION rows_of RENAME TO txstore_mine -- refused
 ALTER FUNCTION rows_of SET debug_print_parse = off -- refused

@@ -37,10 +37,10 @@ CREATE MATERIALIZED VIEW kept AS SELECT id, flagged() FROM x
 CREATE UNIQUE INDEX ON kept (id)
 REFRESH MATERIALIZED VIEW kept
 TABLE kept
--- A generated column must get its value again.
+-- A generated column keeps the value that it has got.
 CREATE FUNCTION factor(INT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN 1 + (now() IS NULL)::int; END $$
 CREATE TABLE g (n INT, m NUMERIC(5, 2) GENERATED ALWAYS AS (n * factor(n) + 0.125) STORED)
 INSERT INTO g VALUES (0)
-INSERT INTO g VALUES (1) -- refused
-ALTER TABLE g ADD k INT GENERATED ALWAYS AS (factor(n)) STORED -- refused
+INSERT INTO g VALUES (1)
+ALTER TABLE g ADD k INT GENERATED ALWAYS AS (factor(n)) STORED
 TABLE g
