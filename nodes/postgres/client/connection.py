@@ -349,7 +349,11 @@ class PostgresConnection:
     def _send_command(self, command: Command) -> None:
         connection = self._connection
         values = _encoded(command.params)
-        if command.scope is None:
+        if command.is_described:
+            connection.send_prepare(b"", command.sql.encode())
+            self._unread.append(None)
+            connection.send_describe_prepared(b"")
+        elif command.scope is None:
             connection.send_query_params(command.sql.encode(), values)
         else:
             if (name := self.prepared.name_of(command)) is None:
@@ -383,11 +387,14 @@ class PostgresConnection:
         self._unread.clear()
         self._unconfirmed.clear()
 
-    def describe(self, sql: str) -> Result:
-        """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns."""
-        self._begin(self._connection.send_prepare, b"", sql.encode())
-        list(self._results())
-        self._begin(self._connection.send_describe_prepared, b"")
+    def describe(self, sql: str, before: Sequence[Command] = ()) -> Result:
+        """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns. Our own
+        commands `before` it share its round trip.
+        """
+        command = Command(sql, is_described=True)
+        self.send_ahead([*before, command])
+        self.fetch(before)
+        self._advance_to(command)
         return list(self._results())[-1]
 
     def execute(self, sql: str, params: Sequence[str | None] = (), max_bytes: int = 0) -> tuple[Cells, int]:

@@ -26,12 +26,13 @@ class Command(NamedTuple):
 
     Commands with the same `sql` and `scope` share a prepared statement. So the scope of a client's text must stand for
     its role and its settings, because PostgreSQL applies some of these only when it analyses the text. With the scope
-    None, the statement is analysed and planned anew.
+    None, the statement is analysed and planned anew. If it `is_described`, it is only analysed.
     """
 
     sql: str
     params: tuple[str | None, ...] = ()
     scope: int | None = 0
+    is_described: bool = False
 
 
 @lru_cache(maxsize=256)

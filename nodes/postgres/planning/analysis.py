@@ -39,6 +39,7 @@ from nodes.postgres.catalog.rewriting import (
     with_type_names,
 )
 from nodes.postgres.client.connection import FIRST_USER_ID, Result
+from nodes.postgres.client.prepared import commands_of
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
@@ -541,11 +542,9 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     Raises PostgreSQL's error, TooLarge if the tree is too large, or NotSupported.
     """
     connection = database.connection
-    # `send` would skip the error for a locale or a text search configuration that this node lacks.
-    enter = connection.run if database.context.settings else connection.send
+    enter = commands_of(_PRINTING.format(enter_sql(database, database.names.times), "", "rewritten"))
     try:
-        enter(_PRINTING.format(enter_sql(database, database.names.times), "", "rewritten"))
-        described = connection.describe(sql)
+        described = connection.describe(sql, enter)
         printed = connection.trees[-1]
     finally:
         database.roll_back({})
@@ -679,13 +678,12 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
 
 def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "", is_own: bool = False) -> Node:
     """Has PostgreSQL plan the text after running `ddl`, rolls back, and returns the plan's tree. A text that `is_own`
-    gets neither the client's role nor its settings.
+    gets neither the client's role nor its settings. Any other must have passed `describe`, and so is one statement.
     """
     connection = database.connection
     context = "" if is_own else enter_sql(database, database.names.times)
-    connection.send(_PRINTING.format(ddl + context, _PLAIN_PLAN, "plan"))
     try:
-        connection.run(_EXPLAIN + sql)
+        connection.run(f"{_PRINTING.format(ddl + context, _PLAIN_PLAN, 'plan')}; {_EXPLAIN}{sql}")
         statement: Node = tree.parse(connection.trees[-1])
     finally:
         database.roll_back(None if ddl else {})

@@ -13,8 +13,10 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from typing import Any, Protocol
+
+import msgspec
+from msgspec.structs import replace
 
 from nodes.sql import tree
 from nodes.sql.literals import MAX_ELEMENTS
@@ -91,8 +93,7 @@ def folding(names: OidResolver, type: str, collation: str) -> str:
     return "" if names.collation(collation).is_deterministic else collations.folding_of(names.collation(collation))
 
 
-@dataclass(frozen=True, slots=True)
-class TypedExpr:
+class TypedExpr(msgspec.Struct, frozen=True):
     """Holds an expression's SQL, which needs no parentheses, and its type.
 
     `parameter` and `column` are positions if it is just a parameter or a column, or else -1. Unless it `uses_row`, its
