@@ -92,7 +92,7 @@ def _time_shape(
     executions: list[Execution],
     read_counters: Callable[[], Counter[str]],
 ) -> Timing:
-    """The evaluators are counted in the first execution, which is not timed."""
+    """The evaluators are counted in the first execution, which does not count towards the median."""
     seconds: dict[str, list[float]] = {side: [] for side in connections}
     problems: dict[str, str] = {}
     counts: Counter[str] = Counter()
@@ -118,6 +118,7 @@ def _time_shape(
         ],
         {evaluator: counts[evaluator] for evaluator in EVALUATORS if counts[evaluator]},
         [f"{shape.name}, {interface}: {side} {problem}" for side, problem in problems.items()],
+        [None if side in problems else times[0] * 1000 for side, times in seconds.items()],
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from benchmarks.report import MEAN_TARGET, WORST_TARGET
 from benchmarks.shapes.connections import Answer
@@ -20,6 +20,7 @@ class Timing:
 
     `ms` has the median time of each side: this checkout, PostgreSQL, and perhaps an earlier commit. A side that has
     given a wrong answer has None there, and an entry in `problems`. `evaluators` counts the checkout's statements.
+    `first_ms` has each side's first execution, which includes its planning.
     """
 
     shape: str
@@ -27,11 +28,11 @@ class Timing:
     ms: list[float | None]
     evaluators: dict[str, int] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
+    first_ms: list[float | None] = field(default_factory=list)
 
     def ratio(self, side: int = 1) -> float | None:
         """Returns the checkout's time over that of another side."""
-        ours = self.ms[0]
-        theirs = self.ms[side] if side < len(self.ms) else None
+        ours, theirs = (self.ms[0], self.ms[side]) if side < len(self.ms) else (None, None)
         return ours / theirs if ours and theirs else None
 
 
@@ -77,6 +78,8 @@ def report(timings: list[Timing], commit: str | None) -> str:
         groups.setdefault(timing.interface, []).append(timing)
     groups["all"] = timings
     groups["with the evaluator postgres"] = [timing for timing in timings if "postgres" in timing.evaluators]
+    # The later interfaces may find the plans of the first one.
+    groups["first executions"] = [replace(timing, ms=timing.first_ms) for timing in groups[timings[0].interface]]
     peers = ["PostgreSQL", commit] if commit else ["PostgreSQL"]
     lines.append(
         _heading(["ratios", *(f"to {peer}: {name}" for peer in peers for name in ("geometric mean", "worst"))])
