@@ -204,7 +204,8 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
 
     Django writes values into its texts, which therefore seldom repeat. So a single command is also cached under its
     shape, if other literals would change only its `sql`. That excludes DDL, malformed statements, and commands that
-    keep tokens or placeholders, whose positions would move.
+    keep tokens or placeholders, whose positions would move. It also excludes EXPLAIN, in which a literal may decide
+    whether it writes, as in `EXPLAIN (ANALYZE 0)`.
     """
     token_count = sum([2 + len(command.tokens) for command in commands])
     placeholder_count = sum([len(command.placeholders) for command in commands])
@@ -218,7 +219,9 @@ def remember(user: int, text: str, commands: tuple[SqlCommand, ...]) -> None:
     _cache.put((user, bare), commands, 2 * getsizeof(bare) + TOKEN_BYTES * (token_count + placeholder_count))
     if len(commands) != 1 or (command := commands[0]).sql != bare.strip(PADDING):
         return
-    if command.kind != CommandKind.DDL and not (command.tokens or command.placeholders or command.is_malformed):
+    if command.kind == CommandKind.DDL or command.tag == "EXPLAIN":
+        return
+    if not (command.tokens or command.placeholders or command.is_malformed):
         shape = _shape_of(bare, command.sql)
         _cache.put((user, shape), (command.replace(sql=""),), sum(map(getsizeof, shape)) + TOKEN_BYTES * token_count)
 

@@ -60,6 +60,14 @@ def test_no_value_changes_how_later_texts_of_its_shape_are_read(template: str, v
     assert commands.cached(2, later) is None
 
 
+@pytest.mark.parametrize("values", [("0", "1"), ("'on'", "'off'")])
+def test_the_value_of_analyze_decides_each_time_whether_explain_writes(values: tuple[str, str]) -> None:
+    first, later = [f"EXPLAIN (ANALYZE {value}) DELETE FROM t WHERE id = {value}" for value in values]
+    commands.remember(1, first, commands.split(first))
+    assert commands.split(first)[0].kind != commands.split(later)[0].kind
+    assert commands.cached(1, later) in (None, commands.split(later))
+
+
 def test_a_statement_that_its_casts_make_long_is_not_cached() -> None:
     (command,) = commands.split("SELECT " + ", ".join(["$1"] * 90))
     assert command.with_casts(["int"]) is command.with_casts(["int"])
