@@ -42,7 +42,7 @@ from nodes.gateway.execution.table_statistics import StatisticsCache
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost
-from nodes.gateway.interactive import FENCE_MS, InteractiveTxns
+from nodes.gateway.interactive import InteractiveTxns, send_fence
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Canceller, Deadlines, Task
@@ -242,7 +242,7 @@ class Gateway(Services):
             return
         one_shot.cancel(error, is_awaited=True)
         if one_shot.id and one_shot in self.requests:
-            self.rpc.txn_status(one_shot.id, True, FENCE_MS, lambda status: None, 0, one_shot.user)
+            send_fence(self, one_shot.id, one_shot.user)
 
     def _next_request_id(self) -> int:
         """Returns an id for a request or a read. It is unique across restarts of this node."""

@@ -46,6 +46,7 @@ from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders.activity import BULK_ROWS, TIMED_OUT, RequestKind, Tally, outcome_of
+from nodes.recorders.passwords import without_password
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
@@ -278,10 +279,14 @@ class InteractiveTxn:
 
     def note_query(self, sql: str, query: BoundStatement, begun_us: int) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
-        self.last = [sql[:STATEMENT_CHARACTERS]]
-        self.record.add_statement(self.last[0], query.caller.database)
+        self._note_text(sql, query.caller.database)
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
+
+    def _note_text(self, sql: str, database: str) -> None:
+        """Records a text of the short path. It still has its comments, which may be statements with a password."""
+        self.last = [without_password(sql[:STATEMENT_CHARACTERS])]
+        self.record.add_statement(self.last[0], database)
 
     def may_run_known(self, bound: BoundStatement) -> bool:
         """Returns whether `run_known` takes this statement under READ COMMITTED.
@@ -303,9 +308,8 @@ class InteractiveTxn:
         if not self._begin_call([], callback):
             return
         self.may_idle = True
-        self.last = [step.sql[:STATEMENT_CHARACTERS]]
         self._context = context
-        self.record.add_statement(self.last[0], context.database)
+        self._note_text(step.sql, context.database)
         self._on_planned([step.bound])
         begun_us = self._host.env.clock_us()
         self.record.waterfall.begin(TimingKind.STATEMENT, step.bound.text, begun_us)
@@ -448,6 +452,9 @@ class InteractiveTxn:
 
         It answers with a Reply. `lock_timeout_ms` limits each wait of these checks, unless it is 0.
         """
+        if isinstance(self.outcome, Reply):  # the user of an SQL session has committed it by its id
+            callback(self.outcome)
+            return
         if not self._begin_call(held_locks, callback):
             return
         deadline = deadline_after(self._host.now, timeout_ms)
@@ -552,7 +559,7 @@ class InteractiveTxn:
         """Aborts the transaction unless it has committed. Either way, the answer to `commit` has the true outcome."""
         self._registry.on_fenced(self.txn)
         if not self.is_done:
-            self._registry.gateway.rpc.txn_status(self.id, True, FENCE_MS, lambda status: None, 0, self.user)
+            send_fence(self._registry.gateway, self.id, self.user)
 
     def expire(self, error: StoreError) -> None:
         """Rolls back a transaction that has been idle or open for too long."""
@@ -622,6 +629,11 @@ class InteractiveTxn:
         seconds = self.record.waterfall.latency_us / 1e6
         is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
         self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk)
+
+
+def send_fence(gateway: Services, id: str, user: int) -> None:
+    """Asks the commit group to abort a transaction unless it has committed. Its attempt then learns the outcome."""
+    gateway.rpc.txn_status(id, True, FENCE_MS, lambda status: None, 0, user)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:
