@@ -28,7 +28,7 @@ MANY_PLANS = 20  # each node plans a text once after its start, and after a sche
 ORDERS = {
     "total_s": "Total time", "calls": "Calls", "mean_s": "Mean", "p99_s": "p99", "longest_s": "Longest",
     "rows_read": "Rows read", "rows": "Returned", "lock_wait_s": "Lock waits", "aborts": "Aborts",
-    "planning_s": "Planning",
+    "planning_s": "Total planning",
 }  # fmt: skip
 EVALUATORS = {EvaluatedBy.SHARDS: "shards", EvaluatedBy.GATEWAY: "gateway", EvaluatedBy.POSTGRES: "PostgreSQL"}
 TRENDS = {"calls": "Calls", "p50_s": "Median", "p99_s": "p99"}
