@@ -19,6 +19,12 @@ SCHEMA = [
     "CREATE INDEX ON notes (doc_id)",
     "INSERT INTO docs SELECT g, '{}', 'new' FROM generate_series(1, 20) g",
     "INSERT INTO notes SELECT g, (g + 1) / 2 FROM generate_series(1, 40) g",
+    "CREATE TABLE stock (id int PRIMARY KEY, units int NOT NULL)",
+    "CREATE TABLE moves (id serial PRIMARY KEY, units int NOT NULL)",
+    "INSERT INTO stock VALUES (1, 9)",
+    """CREATE FUNCTION record_move() RETURNS trigger LANGUAGE plpgsql AS
+    $$ BEGIN INSERT INTO moves (units) VALUES (NEW.units - OLD.units); RETURN NULL; END $$""",
+    "CREATE TRIGGER record_move AFTER UPDATE ON stock FOR EACH ROW EXECUTE FUNCTION record_move()",
     roles_sql(),
     "GRANT ALL ON docs, notes TO app",
 ]
@@ -49,6 +55,17 @@ def test_a_write_reads_nothing_twice(cluster: LockstepCluster, sql: str, first_i
     client.rounds(sql, first_id)
     assert client.rounds(sql, first_id + 1) == 1 + steps + 3
     assert client.response.results[0].row_count == 1
+
+
+def test_a_trigger_does_not_read_or_refresh_the_row_that_its_statement_has_locked(cluster: LockstepCluster) -> None:
+    """It checks the catalog, locks the table, draws a timestamp, reads and locks the row, draws an id, locks that, and
+    writes.
+    """
+    client = Client(cluster, 1)
+    client.isolation = Isolation.READ_COMMITTED
+    rounds = [client.rounds("UPDATE stock SET units = units - 1 WHERE id = $1", 1) for _ in range(4)]
+    assert rounds[-1] == 1 + 8 + 3
+    assert client.rows("SELECT sum(units) FROM moves") == [[-4]]
 
 
 def test_a_write_by_key_waits_for_its_row_and_then_changes_the_new_version(cluster: LockstepCluster) -> None:

@@ -15,7 +15,7 @@ import msgspec
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.candidates import CandidateFinder
-from nodes.gateway.execution.match_reads import first_matches
+from nodes.gateway.execution.match_reads import finds_few_rows, first_matches
 from nodes.gateway.execution.recursive_reads import reachable_rows
 from nodes.gateway.execution.row_set import MAX_GATHERED_BYTES, MAX_IN_MEMORY_BYTES, GatheredRows
 from nodes.gateway.execution.shard_reads import Fetched, IndexUnusable, RowBatch, TablePages, TableScan, too_many_rows
@@ -75,15 +75,16 @@ class ScanReader:
         execution = self._execution
         has_union = execution.plan is not execution.gathered.plan
         while planned := await self._next_round(by_scan, limits, leading):
+            read_plans: dict[int, ReadPlan] = {}
             for number, read in planned.items():
-                if read.scan.first_matches and (first := await first_matches(self._reads, read)) is not None:
-                    by_scan[number] = first
-                elif read.scan.recursion and (reached := await reachable_rows(self._reads, number, read)) is not None:
-                    by_scan[number] = reached
-            planned = {number: read for number, read in planned.items() if number not in by_scan}
-            numbers = list(planned)
+                found = await self._rows_or_plan(number, read)
+                if isinstance(found, Fetched):
+                    by_scan[number] = found
+                else:
+                    read_plans[number] = found
+            numbers = list(read_plans)
             self._order += [number for number in numbers if number not in self._order]
-            plans = [await self._reads.compute(read) for read in planned.values()]
+            plans = list(read_plans.values())
             all_fetched = await self._reads.fetch(plans, may_scan=has_union or not execution.bound.fragments)
             for number, fetched in zip(numbers, all_fetched, strict=True):
                 read = planned[number]
@@ -92,6 +93,22 @@ class ScanReader:
             if sum([fetched.size for fetched in by_scan.values()]) > 2 * MAX_GATHERED_BYTES:
                 raise too_many_rows([read_plan.table for read_plan in plans])
         return by_scan
+
+    async def _rows_or_plan(self, number: int, read: PlanRead) -> Fetched | ReadPlan:
+        """Returns the rows of a scan that needs rounds of its own, or else its read plan for a common round."""
+        if read.scan.first_matches:
+            read.statistics = self._reads.estimator.of(read.stored.table)
+            whole: ReadPlan = await self._reads.compute(read)
+            if finds_few_rows(whole):
+                return whole
+            if (first := await first_matches(self._reads, read)) is not None:
+                return first
+            if not read.scan.recursion:
+                return whole
+        if read.scan.recursion and (reached := await reachable_rows(self._reads, number, read)) is not None:
+            return reached
+        read_plan: ReadPlan = await self._reads.compute(read)
+        return read_plan
 
     async def gather_first(self, first_rows: FirstRows, last_try: dict[int, Fetched]) -> dict[int, Fetched]:
         """Works like `gather` for ORDER BY … LIMIT, which needs only the `first_rows` of one scan."""

@@ -76,7 +76,9 @@ class Pattern(NamedTuple):
         if self.last is None:
             return len(text) == start and self.first.matches_at(text, 0)
         end = len(text) - self.last.length
-        if start > end or not self.first.matches_at(text, 0) or not self.last.matches_at(text, end):
+        if start > end or (start and not self.first.matches_at(text, 0)):
+            return False
+        if self.last.length and not self.last.matches_at(text, end):
             return False
         steps = 0
         for run in self.middle:
