@@ -159,11 +159,9 @@ class KeyLocator:
             shard_key = self.encode_shard([values[position] for position in self.shard_at])
         return path, shards.shard_of(keys.slot_of(shard_key))
 
-    def group(
-        self, prefixes: list[tuple[Value, ...]], shards: ShardMap
-    ) -> dict[int, tuple[list[tuple[Value, ...]], list[list[bytes]]]]:
+    def group(self, prefixes: Sequence[Any], shards: ShardMap) -> dict[int, tuple[list[Any], list[list[bytes]]]]:
         """Maps the number of each shard to those of the key prefixes that it has, and to their paths."""
-        by_shard: dict[int, tuple[list[tuple[Value, ...]], list[list[bytes]]]] = {}
+        by_shard: dict[int, tuple[list[Any], list[list[bytes]]]] = {}
         for prefix in prefixes:
             path, shard = self.locate(prefix, shards)
             if shard not in by_shard:

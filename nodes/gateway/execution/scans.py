@@ -77,11 +77,11 @@ class ScanReader:
         while planned := await self._next_round(by_scan, limits, leading):
             read_plans: dict[int, ReadPlan] = {}
             for number, read in planned.items():
-                found = await self._rows_or_plan(number, read)
-                if isinstance(found, Fetched):
-                    by_scan[number] = found
+                rows_or_plan = await self._rows_or_plan(number, read)
+                if isinstance(rows_or_plan, ReadPlan):
+                    read_plans[number] = rows_or_plan
                 else:
-                    read_plans[number] = found
+                    by_scan[number] = rows_or_plan
             numbers = list(read_plans)
             self._order += [number for number in numbers if number not in self._order]
             plans = list(read_plans.values())
