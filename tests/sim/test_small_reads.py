@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -12,8 +13,9 @@ from nodes.sql.gather import costs
 from tests.sim.env.runtime import SimEnvironment
 from tests.sim.env.stores import SimEngine
 from tests.sim.env.timeline import MS
-from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+from txstore.protocol.requests import Request, Statement
 
 SCHEMA = [
     "CREATE TABLE sites (id int PRIMARY KEY, name text NOT NULL)",
@@ -71,6 +73,17 @@ def test_lists_of_keys_with_similar_lengths_share_their_sql(session: SimSession)
         for count in range(40, 60):
             assert session.run(sql.format(", ".join(map(str, range(1, count + 1)))))[0][0] == str(count)
     assert len({call.args[1].sql for call in read.call_args_list if call.args[1].point}) <= 5
+
+
+def test_a_snapshot_scans_a_table_that_has_been_emptied_since(session: SimSession) -> None:
+    admin = Client(session.server.cluster, 1)
+    for sql in ("CREATE TABLE old (id int PRIMARY KEY)", "INSERT INTO old VALUES (1), (2), (3)"):
+        admin.rounds(sql)
+    before = admin.response.commit_ts
+    admin.rounds("TRUNCATE old")
+    request = Request([Statement("SELECT count(*) FROM old", [])], 5_000, as_of=str(before))
+    admin.call(partial(admin.driver.gateway.submit, request, 0, False, b"", lambda id: None))
+    assert admin.response.results[0].rows == [[3]]
 
 
 def test_a_local_scan_has_the_write_that_was_just_committed_through_another_node(session: SimSession) -> None:

@@ -119,8 +119,10 @@ class SqliteEngine(SqliteStore):
     def is_small(self, table: int) -> bool:
         if not self._tables.is_materialized(table):
             return True
-        name = self._tables.layouts[table].table.physical
-        return not self._main.read(f"SELECT 1 FROM {name} LIMIT 1 OFFSET {SMALL_TABLE_ROWS}")
+        live = self.table(table)
+        if live is None:  # it was dropped, but a stale plan or a read of the past may name it
+            return False
+        return not self._main.read(f"SELECT 1 FROM {live.physical} LIMIT 1 OFFSET {SMALL_TABLE_ROWS}")
 
     def table_named(self, name: str) -> TableDef | None:
         return self._tables.named.get(name)
