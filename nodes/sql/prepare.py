@@ -304,13 +304,13 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
         bound.gathered.cluster_rows = statement.cluster_rows
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
         bound.gathered.random_seed = statement.random_seed
-        if statement.writes and bound.gathered.plan.runs_code and not bound.is_explained:
+        if statement.writes and bound.gathered.plan.runs_code and not bound.is_dry_run:
             bound.reads_only = False
         bound.gathered.unused = statement.drawn
         if (part := statement.copy_part) is not None:
             bound.gathered.copy_part = part
             bound.gathered.plan = replace(bound.gathered.plan, sequences=bound.gathered.plan.sequences_for(part.rows))
-        if bound.gathered.plan.notifies and not statement.session and not bound.is_explained:
+        if bound.gathered.plan.notifies and not statement.session and not bound.is_dry_run:
             bound.reads_only = False  # the gateway writes the notifications
         bound.gathered.may_spool = statement.may_spool or statement.page is not None
     bound.as_text = statement.as_text

@@ -108,7 +108,6 @@ _SAVED_ROWS_KINDS = {
     MOVE_ROWS: (PlanKind.MOVE_ROWS, [BYTEA, BYTEA]),
     CLEAR_ROWS: (PlanKind.CLEAR_ROWS, [INT]),
 }
-_ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
 _CODE_KINDS = {"DOSTMT": PlanKind.BLOCK, "CALLSTMT": PlanKind.CALL}
 # DO and CALL keep their texts in a form that tree.py cannot parse. `describe` cuts that part out with this pattern.
 _RAW_NODES = re.compile(
@@ -231,7 +230,10 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
     """Completes `typed.plan`, and returns it. For a template, `written` is the statement with its literals."""
     sql, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
     if runs_code:
-        return _plan_code(database, plan, stmt.sql, query)
+        _plan_code(database, plan, stmt.sql, query)
+        if stmt.is_explained:
+            _settle_explained(plan, sql)
+        return plan
     generic_plan = cache(partial(_generic_plan, database, stmt.sql, referenced))
     permission_checks.check(database, plan, query, referenced, generic_plan)
     if plan.denial is not None:
@@ -259,9 +261,7 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
     if searches is not None and not stmt.is_explained:
         plan.wanted_indexes = wanted_indexes(searches, query)
     if stmt.is_explained:
-        if plan.changed and text.asks_to_analyze(sql):
-            raise NotSupported(_ANALYZED_WRITE)
-        plan.changed = []
+        _settle_explained(plan, sql)
     if plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
@@ -276,7 +276,7 @@ def _deny_if_closed(database: EmbeddedDatabase, plan: Plan) -> None:
 
     What its code writes shows only when that runs (nodes/gateway/execution/code.py).
     """
-    if plan.denial is not None or plan.is_explained:
+    if plan.denial is not None or (plan.is_explained and not plan.is_carried_out):
         return
     names = plan.changed + ([] if plan.gathered is None else plan.gathered.changed_names)
     if (refusal := write_refusal(database.entries.database, database.context, names)) is not None:
@@ -343,13 +343,20 @@ def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
 
 
 def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:
-    """Marks the plan as an EXPLAIN. Raises NotSupported if that would run a write, or reveal what a view hides."""
+    """Marks the plan as an EXPLAIN. Raises NotSupported if that would reveal what a view hides."""
     plan.is_explained = True
     plan.explain_format = text.explain_format(sql)
-    if plan.kind != PlanKind.SELECT and text.asks_to_analyze(sql):
-        raise NotSupported(_ANALYZED_WRITE)
     relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
     permission_checks.refuse_explaining_barriers(database, relation_ids)
+
+
+def _settle_explained(plan: Plan, sql: str) -> None:
+    """Decides whether an EXPLAIN carries out its statement, or changes nothing. A plain query needs no choice."""
+    gathered = plan.gathered
+    has_effects = gathered is not None and (gathered.runs_code or gathered.has_effects or bool(gathered.sequences))
+    plan.is_carried_out = text.asks_to_analyze(sql) and (bool(plan.changed) or has_effects)
+    if not plan.is_carried_out:
+        plan.changed = []
 
 
 def _add_name_dependencies(
@@ -417,7 +424,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     used = [*filter(None, map(database.entry_of, sorted(ids))), *[stored.table for stored in gathered.tables]]
     used += [sequence for sequence, _ in gathered.sequences]
     plan.entries = list(dict.fromkeys([(entry.name, entry.id, entry.version) for entry in used]))
-    plan.changed = [] if plan.is_explained else [entry.name for entry in targets]
+    plan.changed = [entry.name for entry in targets]
     plan.gathered = gathered
     plan.catalog = database.entries.version
     plan.outline = outline(plan)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
@@ -34,7 +35,7 @@ def sessions(admins):
         admins.run(sql)
 
 
-@pytest.mark.parametrize("name", ["changed_functions", "dynamic_sql", "defining_code"])
+@pytest.mark.parametrize("name", ["explain_analyze", "changed_functions", "dynamic_sql"])
 def test_a_script_gets_the_answers_of_postgresql(sessions, name):
     script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
     lines = [line for line in script.splitlines() if not line.startswith("--")]
@@ -89,3 +90,31 @@ def test_code_changes_and_resets_the_settings_of_its_session_and_notifies_it(ses
     for client in sessions:
         heard = client.connection.notifies(timeout=TIMEOUT_MS / 1000, stop_after=2)
         assert [notification.payload for notification in heard] == ["once", "twice"]
+
+
+def test_explain_analyze_needs_the_privileges_of_its_write_and_shows_no_other_table(sessions):
+    for sql in (
+        "RESET ROLE",
+        "CREATE TABLE parent (id int PRIMARY KEY)",
+        "CREATE TABLE hidden (id int PRIMARY KEY, parent int REFERENCES parent ON DELETE CASCADE)",
+        "INSERT INTO parent VALUES (1), (2)",
+        "INSERT INTO hidden VALUES (1, 1), (2, 2)",
+        "GRANT SELECT, DELETE ON parent TO script_runner",
+        "SET ROLE script_runner",
+    ):
+        sessions.run(sql)
+    connection = sessions.ours.connection
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        connection.execute("EXPLAIN ANALYZE DELETE FROM hidden")
+    connection.execute("BEGIN READ ONLY")
+    with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+        connection.execute("EXPLAIN ANALYZE DELETE FROM parent")
+    connection.execute("ROLLBACK")
+    cursor = connection.execute("EXPLAIN ANALYZE DELETE FROM parent WHERE id = $1", [1], prepare=True)
+    plan = "\n".join(line for (line,) in cursor)
+    assert cursor.statusmessage == "EXPLAIN"
+    assert "The DELETE was carried out (rows=1 " in plan
+    assert "Read parent" in plan
+    assert "hidden" not in plan
+    connection.execute("RESET ROLE")
+    assert connection.execute("SELECT id FROM hidden").fetchall() == [(2,)]

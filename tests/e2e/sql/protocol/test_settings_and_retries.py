@@ -237,7 +237,6 @@ def test_what_would_have_no_effect_is_refused(connection: Connection, tables: No
         "SET extra_float_digits = 0", "SET xmloption = document", "SET default_tablespace = fast",
         "SET restrict_nonsystem_relation_kind = 'view'", "SET SESSION AUTHORIZATION other", "SET plpgsql.a = 1",
         "SET TRANSACTION SNAPSHOT '1'", "COPY t TO STDOUT (QUOTE '|')",
-        "EXPLAIN ANALYZE DELETE FROM t", "EXPLAIN (ANALYZE) WITH d AS (DELETE FROM t) SELECT 1",
         "ALTER TABLE t FORCE ROW LEVEL SECURITY",
         "ALTER DATABASE txstore CONNECTION LIMIT 1",
     ]  # fmt: skip
