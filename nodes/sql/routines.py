@@ -95,14 +95,14 @@ def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
 
 
 def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
-    """Returns whether the routine has a SET clause for the setting, and may also call `set_config`, directly or not.
+    """Returns whether the routine has a SET clause for the setting, and may also set it locally, directly or not.
 
     The end of such a routine undoes a local `set_config` of that setting.
     """
     if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', head_of(routine.script), re.M | re.I):
         return False
     return any(
-        "set_config" in names_in(reached.script)
+        not names_in(reached.script).isdisjoint(("set_config", "local"))
         for reached in closure([routine], lambda caller: named_by(entries, caller))
     )
 

@@ -1,12 +1,13 @@
 """Adapts the bodies of functions and DO blocks to the embedded PostgreSQL, as rewriting.py does with statements.
 
 - Keywords and literals for the time and the session get our clock and the client's session.
-- NOTIFY, LOCK TABLE and the REFRESH of a trigger become function calls, which report to the worker.
+- NOTIFY, LOCK TABLE, SET and the REFRESH of a trigger become function calls, which report to the worker.
+- Dynamic SQL passes through a function that adapts it in the same way when it runs (setup/44-dynamic.sql).
 - An exception handler passes on the error with which a run stops at a closed table (routines/withholding.py).
 - In a body that may change the schema, the statements with effects are *recorded*: added calls report them, so that
   the gateway can replay them (routines/replay.py, setup/41-replay.sql).
 
-What it misses, such as dynamic SQL, is refused when it runs (client/sandbox.py).
+What it misses is refused when it runs (client/sandbox.py).
 """
 
 from __future__ import annotations
@@ -22,11 +23,12 @@ from nodes.sql import text
 from nodes.sql.routines import returns_trigger
 from nodes.sql.text import TextKind
 from txstore.errors import NotSupported
-from txstore.protocol.lexer import Token, name, tokenize
+from txstore.protocol.lexer import Token, name, split_statements, tokenize
 from txstore.protocol.quoting import quote_literal
 
 # These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
+_COMMANDS = ("lock", "set", "reset")
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 
 # These two markers enclose what we add to a body. Our pg_get_functiondef leaves out what is between any two of them.
@@ -35,7 +37,8 @@ _QUOTE = "$txstore$"
 
 _RECORD = "pg_catalog.txstore_record"
 _MARK = "IF pg_catalog.txstore_mark() THEN END IF"
-_WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
+_ADAPTED = "pg_catalog.txstore_adapted"
+_RUN_COMMAND = "pg_catalog.txstore_run_command"
 _PASS_ON_STOP = "IF pg_catalog.txstore_is_stop(SQLERRM) THEN RAISE; END IF;"
 _CATCHING_STOPS = {"others", "object_not_in_prerequisite_state", "'55000'"}
 _BEFORE_BLOCKS = (";", ">", "declare", "begin", "then", "else", "loop")
@@ -60,7 +63,7 @@ def adapted_function(script: str) -> str:
     tag = body[: body.index("$", 1) + 1]  # the dollar quote, such as $function$
     head = script[: _body_span(script)[0]]
     if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
-        return _with_body(script, tag + code_with_calls(body[len(tag) : -len(tag)]) + tag)
+        return _with_body(script, tag + _adapted_sql(body[len(tag) : -len(tag)]) + tag)
     may_record = "\n LANGUAGE plpgsql\n" in head and not returns_trigger(script)
     returns = _RETURNS_TIME.search(head)
     adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
@@ -138,6 +141,16 @@ def _with_body(script: str, body: str) -> str:
     return script[:start] + body + script[end:]
 
 
+def _adapted_sql(body: str) -> str:
+    """Returns a body in SQL with all adaptations."""
+    edits = []
+    for tokens in split_statements(body):
+        if tokens[0].text in (*_COMMANDS, "notify"):
+            whole = Token(body[tokens[0].start : tokens[-1].end], tokens[0].start, tokens[-1].end)
+            edits.append((whole, f"{_EDGE}SELECT WHERE {_RUN_COMMAND}({_QUOTE} {whole.text} {_QUOTE}){_EDGE}"))
+    return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
+
+
 def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
     """Returns a body in PL/pgSQL with all adaptations. `returned_time` is the function's result type if that is a date
     or a time.
@@ -157,14 +170,12 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
         if first == "notify" and len(tokens) in (2, 4):  # NOTIFY channel, optionally with a comma and a payload
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
-        elif first == "lock":
-            edits.append((whole, f"{_EDGE}EXECUTE {_WITHOUT_LOCK}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
+        elif first in _COMMANDS and not (records and first == "set"):
+            edits.append((whole, f"{_EDGE}EXECUTE {_ADAPTED}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
         elif first == "refresh" and not records and (call := _refresh_call(body, tokens)):
             edits.append((whole, f"{_EDGE}IF {call} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))
-        # The dynamic SQL may be a LOCK TABLE.
-        elif not records and _only_executes(tokens) and "lock" in body.lower():
-            rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
-            edits.append((rest, f"{_EDGE}{_WITHOUT_LOCK}(({_EDGE}{rest.text}{_EDGE})::text){_EDGE}"))
+        elif not (records and _only_executes(tokens)) and (dynamic := _dynamic_sql(body, tokens)):
+            edits.append((dynamic, f"{_EDGE} {_ADAPTED}(({_EDGE}{dynamic.text}{_EDGE})::text){_EDGE}"))
         # DDL and SET have no variables, so their text is recorded and then executed.
         elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
             edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
@@ -241,6 +252,16 @@ def _only_executes(tokens: list[Token]) -> bool:
     return tokens[0].text == "execute" and all(token.text not in ("into", "using") for token in _outermost(tokens))
 
 
+def _dynamic_sql(body: str, tokens: list[Token]) -> Token | None:
+    """Returns the expression after EXECUTE, which may also be part of RETURN QUERY, OPEN or the head of a FOR loop."""
+    outer = list(_outermost(tokens))
+    words = ["", *[token.text for token in outer]]
+    before = {"execute": "", "return": "query", "open": "for", "for": "in"}.get(words[1])
+    at = next((at for at, pair in enumerate(pairwise(words)) if pair == (before, "execute")), len(outer))
+    expression = list(takewhile(lambda token: token.text not in ("into", "using"), outer[at + 1 :]))
+    return Token(body[outer[at].end : expression[-1].end], outer[at].end, expression[-1].end) if expression else None
+
+
 def _fills_table(tokens: list[Token]) -> bool:
     """Returns whether a statement is CREATE TABLE AS, which is the only DDL that may have variables."""
     words = [token.text for token in _outermost(tokens)]
@@ -248,7 +269,9 @@ def _fills_table(tokens: list[Token]) -> bool:
 
 
 def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
-    """Yields the simple statements of PL/pgSQL other than assignments, and their semicolons."""
+    """Yields the simple statements of PL/pgSQL other than assignments, and the heads of loops. Each comes with the
+    token that ends it.
+    """
     tokens = tokenize(body)
     first = -1  # the position at which the current statement or head begins
     end = ""  # the word that will end it, or "" between two of them
@@ -259,7 +282,7 @@ def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
             end = _HEADS.get(token.text, ";")
         elif token.text == end:
             # One of these tokens after the first word shows an assignment, as in `x := 1` or `x[1] = 2`.
-            if end == ";" and tokens[first + 1].text not in (":", "=", ".", "["):
+            if end in (";", "loop") and tokens[first + 1].text not in (":", "=", ".", "["):
                 yield tokens[first : places[token.start]], token
             end = ""
 

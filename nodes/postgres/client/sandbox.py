@@ -48,10 +48,9 @@ _HARMLESS_SETTING = re.compile(
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')
 # A *utility statement* is any that is not a query, such as DDL or SET. These ones are refused with their own advice.
 _NAMES = {
-    "VARIABLESETSTMT": "SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
+    "VARIABLESETSTMT": "this SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
     "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
-    "LOCKSTMT": "LOCK TABLE in an SQL function, or with comments or other statements in its text: use plain PL/pgSQL",
-    "NOTIFYSTMT": "NOTIFY in dynamic SQL or in an SQL function: use pg_notify",
+    "NOTIFYSTMT": "NOTIFY with a dollar quote in dynamic SQL: use pg_notify",
 }
 
 
@@ -112,7 +111,7 @@ class Sandbox:
         if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
             return self._on_utility(utility, stack)
         if _KEYWORD.search(tree):
-            return "a keyword such as CURRENT_TIMESTAMP in dynamic SQL: use a function such as now()"
+            return "a keyword such as CURRENT_TIMESTAMP at this place in code: use a function such as now()"
         return self._on_query(tree, stack)
 
     def on_refusal(self, feature: str, stack: str) -> str:

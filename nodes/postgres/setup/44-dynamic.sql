@@ -47,7 +47,7 @@ CREATE FUNCTION pg_catalog.txstore_adapted_statement(tokens text[], is_replayed 
 DECLARE words text[] := ARRAY(SELECT t FROM unnest(tokens) AS t WHERE t COLLATE "C" !~ '^(\s|--|/\*)');
     command text := lower(words[1] COLLATE "C"); plain text; BEGIN
     IF command = 'notify' AND words[2] COLLATE "C" ~ '^[^[:punct:][:digit:]]|^["_]'
-        AND (cardinality(words) = 2 OR cardinality(words) = 4 AND words[3] = ',' AND words[4] ~* '^e?''') THEN
+        AND (cardinality(words) = 2 OR cardinality(words) = 4 AND words[3] = ',' AND words[4] ~* $r$^('.*|e'([^'\\]|\\.|'')*'$)$r$) THEN
         RETURN format('SELECT WHERE pg_catalog.pg_notify(%L, %s) IS NULL', (parse_ident(words[2]))[1]::name, coalesce(words[4], ''''''));
     ELSIF command IN ('set', 'reset', 'lock') AND NOT is_replayed THEN
         plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE t END, '' ORDER BY n)
@@ -70,4 +70,20 @@ CREATE FUNCTION pg_catalog.txstore_adapted(script text, is_replayed bool DEFAULT
             SELECT token, n, count(*) FILTER (WHERE token = ';') OVER (ORDER BY n) AS number
             FROM unnest(txstore_tokens(script)) WITH ORDINALITY AS t (token, n)) AS counted
         GROUP BY number) AS statements;
+END $$;
+
+-- Runs a SET, RESET, LOCK TABLE or NOTIFY of a function in SQL. The sandbox takes its statements for ours, so it must run
+-- nothing but a call that txstore_adapted_statement has made. It has the role and the search path of its caller.
+CREATE FUNCTION pg_catalog.txstore_run_command(statement text) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE pg_catalog.txstore_call_for(statement);
+    RETURN false;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_call_for(statement text) RETURNS text LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE call text := txstore_adapted_statement(txstore_tokens(statement), false); BEGIN
+    IF statement COLLATE "C" !~* '^ *((re)?set|lock|notify)\M' OR NOT starts_with(call, 'SELECT WHERE ') THEN
+        PERFORM txstore_refuse(format('this command in a function (%s): send it by itself', left(trim(statement), 200)));
+    END IF;
+    RETURN call;
 END $$;

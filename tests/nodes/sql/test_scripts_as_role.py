@@ -35,7 +35,7 @@ def sessions(admins):
         admins.run(sql)
 
 
-@pytest.mark.parametrize("name", ["explain_analyze", "changed_functions", "dynamic_sql"])
+@pytest.mark.parametrize("name", ["explain_analyze", "changed_functions", "dynamic_sql", "defining_code"])
 def test_a_script_gets_the_answers_of_postgresql(sessions, name):
     script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
     lines = [line for line in script.splitlines() if not line.startswith("--")]

@@ -87,7 +87,7 @@ FETCH ALL locked
 ROLLBACK; CREATE FUNCTION moved() RETURNS TEXT SET search_path = public RETURN set_config('search_path', 'a', true)
 SELECT moved() -- refused
 CREATE FUNCTION ring() RETURNS void LANGUAGE sql AS 'NOTIFY bell;'
-SELECT ring() -- refused
+SELECT ring()
 CREATE FUNCTION one() RETURNS INT IMMUTABLE RETURN 1
 CREATE FUNCTION above(INT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 + one(); END'
 CREATE FUNCTION logged() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE log SET n = NEW.m; RETURN NULL; END'

@@ -15,3 +15,17 @@ CREATE FUNCTION eastern(sql text) RETURNS int SET timezone = 'Asia/Tokyo' SET da
 SELECT eastern('ALTER TABLE log ADD since timestamptz DEFAULT ''01/02/2020 9:00''; NOTIFY log; UPDATE log SET note = since, at = current_timestamp')
 SELECT note, since FROM log
 DO $$ BEGIN SET LOCAL app.step = 'one'; ALTER TABLE log DROP day; END $$
+-- So may every form of EXECUTE, a trigger, and a function in SQL.
+CREATE FUNCTION forms(n int) RETURNS SETOF bool LANGUAGE plpgsql AS $$ DECLARE b bool; c refcursor; BEGIN EXECUTE'SELECT current_date + $1 > now()' INTO b USING n; RETURN NEXT b; EXECUTE ('LOCK log') USING n; FOR b IN EXECUTE 'SELECT now() = ' || 'current_timestamp' LOOP RETURN NEXT b; END LOOP; OPEN c FOR EXECUTE 'SELECT localtimestamp = now()'; FETCH c INTO b; RETURN NEXT b; RETURN QUERY EXECUTE format('SELECT %s = $1', 'current_timestamp') USING now(); END $$
+SELECT * FROM forms(2)
+CREATE FUNCTION stamp() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN SET LOCAL app.who TO 'trigger'; NEW.note := current_setting('app.who'); RESET app.who; EXECUTE 'NOTIFY log; SELECT current_timestamp' INTO NEW.at; RETURN NEW; END $$
+CREATE TRIGGER stamp BEFORE INSERT ON log FOR EACH ROW EXECUTE FUNCTION stamp()
+INSERT INTO log DEFAULT VALUES RETURNING note, at = now(), current_setting('app.who')
+CREATE FUNCTION guarded() RETURNS text LANGUAGE sql AS $$ LOCK TABLE log IN SHARE MODE; SET LOCAL app.who = 'sql'; NOTIFY log, 'a'; SELECT current_setting('app.who') $$
+SELECT guarded()
+SELECT pg_get_functiondef(name) FROM unnest('{forms, stamp, guarded}'::regproc[]) AS name
+SELECT txstore_run_command('SELECT WHERE true') -- refused
+SELECT txstore_run_command($$NOTIFY log, E'a' --$$ || chr(10) || ') IS NULL; SELECT (1') -- refused
+SELECT txstore_run_command('SET app.a = 1; RESET ROLE') -- refused
+CREATE FUNCTION undone() RETURNS void SET lock_timeout = 100 LANGUAGE sql AS 'SET LOCAL lock_timeout = 200'
+SELECT undone() -- refused
