@@ -9,6 +9,8 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.work import ReadRows
+from nodes.postgres import loader
+from nodes.postgres.execution import evaluation
 from nodes.sql.gather import costs
 from tests.sim.env.runtime import SimEnvironment
 from tests.sim.env.stores import SimEngine
@@ -94,3 +96,23 @@ def test_a_local_scan_has_the_write_that_was_just_committed_through_another_node
         sql = "SELECT count(*) FROM sites s JOIN pages p ON p.id = s.id WHERE s.name = 'new'"
         assert reader.run(sql)[0] == [str(2 * number)]
     assert session.run("UPDATE sites SET name = 'site ' || id")[-1] == "UPDATE 9"
+
+
+@pytest.mark.parametrize("last_id", [3, 600])  # a pipeline loads few rows, and COPY many
+def test_an_unused_column_is_not_read_and_no_rule_misses_it(session: SimSession, last_id: int) -> None:
+    with patch.object(loader, "suspend_rules_sql", side_effect=AssertionError("a rule has refused a filler")):
+        answers, tasks = run_again(session, f"SELECT sum(length(title)) FROM pages WHERE id <= {last_id}")
+    (run,) = [task for task in tasks if isinstance(task, evaluation.EvaluateGathered)]
+    assert answers[0] == [str(2 * last_id)]
+    assert b"unused" not in b"".join(run.rows[0])
+
+
+def test_many_rows_get_no_entries_in_the_indexes_of_unused_columns(session: SimSession) -> None:
+    sql = "SELECT sum(length(title)) FROM pages WHERE md5(slug) <> ''"
+    with (
+        patch.object(evaluation, "MAX_LOADED_ENTRIES", 1_000),
+        patch.object(loader, "resume_rules_sql", side_effect=loader.resume_rules_sql) as resume,
+    ):
+        assert session.run(sql)[0] == ["1200"]
+    assert "txstore_other_indexes('pages', ARRAY[1, 2, 6]" in resume.call_args.args[2]
+    assert session.run("SELECT count(*) FROM pages WHERE id < 4 AND body @@ 'unused'")[0] == ["3"]

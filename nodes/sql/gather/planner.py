@@ -27,6 +27,7 @@ from nodes.sql.gather.self_joins import cover_self_joins
 from nodes.sql.gather.token_conditions import ExpressionSource, add_searches
 from nodes.sql.gather.transitivity import add_implied_equalities
 from nodes.sql.gather.unions import add_unions
+from nodes.sql.gather.unused_columns import leave_out_unused_columns
 from nodes.sql.gather.value_lists import add_value_lists
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TopN
@@ -166,6 +167,7 @@ class GatherPlanner:
             ):
                 columns = [column for number, column in enumerate(table.visible, 1) if number in used]
                 self.plan.projections[position] = (*table.primary_key, *columns)
+        leave_out_unused_columns(self.plan, self._entries)
 
     def _table_index(self, table: TableDef) -> int:
         """Returns the table's position in `plan.tables`, and adds it if it is new."""
