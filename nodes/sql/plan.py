@@ -770,6 +770,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     caller: Caller = Caller()
     outcome: RunOutcome = msgspec.field(default_factory=RunOutcome)
     is_carried_out: bool = False  # see `Plan`
+    written_keys: list[tuple[Any, ...]] | None = None  # None until they are computed (gather/keyed_writes.py)
 
     def have_shards_check_grants(self) -> None:
         """Sends the `grants` along to the shards, which then confirm that the role's privileges are unchanged."""

@@ -6,9 +6,13 @@ The gateway n1 leads `c1`, and n2 leads the only shard. The priority takes one r
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain, repeat
+from unittest.mock import patch
 
 import pytest
 
+from nodes.gateway.execution import statements
+from nodes.sql.time_budget import BudgetExceeded
 from tests.sim.lockstep import Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer
 from txstore.protocol.requests import Isolation
@@ -89,3 +93,13 @@ def test_a_write_by_key_neither_waits_for_nor_locks_a_row_that_it_does_not_chang
     assert other.run("DELETE FROM notes WHERE id IN (39, 52)") == ["DELETE 1"]
     assert holder.run("INSERT INTO docs VALUES (51, '{}'); INSERT INTO notes VALUES (52, 51)")[-1] == "INSERT 0 1"
     assert holder.run("ROLLBACK") == other.run("ROLLBACK") == ["ROLLBACK"]
+
+
+def test_a_write_by_key_computes_its_keys_once(cluster: LockstepCluster) -> None:
+    """A second try might exceed the event loop's budget, and the lock of the missing row would then stay."""
+    server = SimServer(cluster)
+    first, second = server.connect(), server.connect()
+    with patch.object(statements, "written_keys", side_effect=chain([[(60,)]], repeat(BudgetExceeded))):
+        assert first.run("BEGIN", f"{APPEND}60")[-1] == "UPDATE 0"
+    assert second.run("BEGIN", "SET lock_timeout = 100", "INSERT INTO docs VALUES (60, '{}')")[-1] == "INSERT 0 1"
+    assert first.run("ROLLBACK") == second.run("ROLLBACK") == ["ROLLBACK"]

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
+from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import SECOND
@@ -112,3 +113,19 @@ def test_a_node_that_has_not_heard_of_a_revocation_writes_nothing() -> None:
         admin.rounds(roles_sql(admin.driver.catalog.table(ROLES_ENTRY).version, is_member=False))
         for session, sql in (first, ADD), (second, INSERT):
             assert session.run("SET statement_timeout = 500", sql.format(2, 1))[-1] == "57014"
+
+
+def test_a_delete_by_key_takes_the_short_path_and_locks_no_missing_row() -> None:
+    delete = "DELETE FROM t WHERE id = {} RETURNING code"
+    with knowing(delete) as (first, second):
+        assert on_short_path(first, delete.format(2)) == [["2"], "DELETE 1"]
+        assert on_short_path(first, delete.format(9)) == ["DELETE 0"]
+        assert second.run("INSERT INTO t VALUES (9)") == ["INSERT 0 1"]
+        assert first.run(INSERT.format(3), delete.format(3))[-1] == "23503"
+
+
+def test_a_write_by_key_that_needs_postgres_is_not_tried_on_the_short_path() -> None:
+    digest = "UPDATE t SET note = md5(note) WHERE id = {}"
+    with knowing(digest) as (session, _), patch.object(StepRun, "run", autospec=True, side_effect=StepRun.run) as tried:
+        assert session.run(digest.format(2)) == ["UPDATE 1"]
+    assert not tried.called

@@ -252,7 +252,7 @@ def _is_short(bound: BoundStatement) -> bool:
             may_run_inline([fragment]) and fragment.tables for fragment in bound.fragments.values()
         )
     plan = bound.gathered.plan
-    if plan.runs_code or plan.has_effects:
+    if plan.inline_plan is None or plan.runs_code or plan.has_effects:
         return False
     return not bound.reads_only or (isinstance(plan.inline_plan, InlineSelect) and not plan.sequences)
 

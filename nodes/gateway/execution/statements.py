@@ -37,9 +37,8 @@ from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.costs import StatisticsSource
 from nodes.sql.gather.keyed_writes import written_keys
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.reads import VALUE_BYTES, ReadContext
 from nodes.sql.gather.row_filters import Tuples
-from nodes.sql.gather.steps import VALUE_BYTES
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
 from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PreparedRequest
@@ -452,12 +451,17 @@ def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
 
 
 def keys_written_by(bound: BoundStatement) -> Tuples:
-    """Works like `written_keys` for any statement, and returns [] if the event loop cannot compute the keys."""
+    """Works like `written_keys` for any statement, and returns [] if the event loop cannot compute the keys.
+
+    That depends on the time that they take, so the statement keeps the first answer.
+    """
     gathered = bound.gathered
     if gathered is None or bound.kind not in (PlanKind.UPDATE, PlanKind.DELETE) or bound.is_explained:
         return []
-    size = VALUE_BYTES * sum([len(value) for value in gathered.values if isinstance(value, list)])
-    return try_inline(size + len(gathered.plan.sql), partial(written_keys, gathered)) or []
+    if bound.written_keys is None:
+        size = VALUE_BYTES * sum([len(value) for value in gathered.values if isinstance(value, list)])
+        bound.written_keys = try_inline(size + len(gathered.plan.sql), partial(written_keys, gathered)) or []
+    return bound.written_keys
 
 
 def _bytes_of(rows: list[ShardRows] | Raw) -> int:

@@ -38,7 +38,7 @@ MISESTIMATE_FACTOR = 4  # an index gives way to the next one if it finds this ma
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 MAX_CACHED_TABLES = 2_048  # what follows from a definition is kept for so many tables and indexes
 MAX_PADDED_VALUES = 1_024  # see `padded`
-KEY_BYTES = 20  # each value of a key adds this to the `size` of a `BuildFragments`
+VALUE_BYTES = 20  # each parameter, constant or array element adds this to the `size` of a computation (steps.py)
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
@@ -85,7 +85,8 @@ class BuildFragments(msgspec.Struct, array_like=True, tag="build fragments"):
     @property
     def size(self) -> int:
         others = [len(tuples) for row_filter in self.filters for _, tuples in row_filter.equal]
-        return KEY_BYTES * (len(self.keys) * len(self.keys[0]) + sum(others))
+        conjuncts = [len(conjunct) for row_filter in self.filters for conjunct in row_filter.conjuncts]
+        return VALUE_BYTES * (len(self.keys) * len(self.keys[0]) + sum(others)) + sum(conjuncts)
 
     def run(self, _: object = None) -> FragmentsByShard:
         return together([read(self.context, self.table, self.keys, part, self.window) for part in self.filters])

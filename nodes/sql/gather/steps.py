@@ -17,7 +17,7 @@ from nodes.sql.binding import MAX_LOCKED_KEYS
 from nodes.sql.gather import changes, indexes, ordered_ranges, reads, rows, scan_order
 from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.ordered_ranges import Window
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
+from nodes.sql.gather.reads import VALUE_BYTES, FragmentsByShard, ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.token_searches import Candidates, max_candidates
@@ -26,8 +26,6 @@ from nodes.sql.schema import TableDef
 from nodes.sql.values import collations, key_casts, types
 from nodes.sql.values.functions import evaluate
 from txstore.protocol.requests import Result, Value
-
-VALUE_BYTES = 20  # each parameter, constant or array element adds this to the `size` of a `PlanRead`
 
 # This matches the characters before the first wildcard of a LIKE pattern, or enough of them to bound an index.
 _FIXED_START = re.compile(r"(?:[^\\%_]|\\.){0,200}", re.DOTALL)
