@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain, repeat
 from unittest.mock import patch
 
 import pytest
 
+from nodes.core.engine import StoreBlocked
 from nodes.core.work import ReadRows
 from nodes.postgres import loader
 from nodes.postgres.execution import evaluation
 from nodes.sql.gather import costs
+from nodes.sql.gather.rows import max_count
 from tests.sim.env.runtime import SimEnvironment
 from tests.sim.env.stores import SimEngine
 from tests.sim.env.timeline import MS
@@ -116,3 +119,23 @@ def test_many_rows_get_no_entries_in_the_indexes_of_unused_columns(session: SimS
         assert session.run(sql)[0] == ["1200"]
     assert "txstore_other_indexes('pages', ARRAY[1, 2, 6]" in resume.call_args.args[2]
     assert session.run("SELECT count(*) FROM pages WHERE id < 4 AND body @@ 'unused'")[0] == ["3"]
+
+
+def test_a_local_replica_whose_file_is_blocked_leaves_the_scan_to_the_leader(session: SimSession) -> None:
+    sql = "SELECT count(*) FROM sites s JOIN pages p ON p.id = s.id WHERE s.name <> ''"
+    run_again(session, sql)
+    errors = [StoreBlocked("no descriptor is left")]
+    with patch.object(SimEngine, "is_small", side_effect=chain(errors, repeat(True))):
+        assert session.run(sql)[0] == ["9"]
+
+
+def test_a_limit_holds_if_the_statistics_expect_too_few_rows(session: SimSession) -> None:
+    sql = "SELECT count(*), md5('') FROM (SELECT FROM pages WHERE rank > 1000 LIMIT 2) AS limited"
+    run_again(session, sql)
+    session.run("INSERT INTO pages SELECT g, '', '', 1, g, g FROM generate_series(1001, 1040) g")
+    with patch.object(SimEnvironment, "work", autospec=True, side_effect=SimEnvironment.work) as work:
+        answers = session.run(sql)
+    session.run("DELETE FROM pages WHERE id > 1000")
+    (run,) = [call.args[2] for call in work.call_args_list if isinstance(call.args[2], evaluation.EvaluateGathered)]
+    assert answers[0][0] == "2"
+    assert max_count(run.rows[0]) < 10

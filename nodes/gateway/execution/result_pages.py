@@ -110,6 +110,7 @@ class ResultPage:
         read.last = self._last
         read.stored = read.stored if self._may_use_index else IndexedTable(self._table)
         read.shards = self._shards
+        read.projection = ()  # `RowFilter.max_bytes` takes one for a sign that the page cannot become smaller
         if self._is_smallest:  # later scans need the columns by which they are joined
             sources = [source for scan in self._execution.plan.scans for source in scan.sources]
             read.projection = (

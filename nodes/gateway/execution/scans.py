@@ -96,17 +96,20 @@ class ScanReader:
 
     async def _rows_or_plan(self, number: int, read: PlanRead) -> Fetched | ReadPlan:
         """Returns the rows of a scan that needs rounds of its own, or else its read plan for a common round."""
-        if read.scan.first_matches:
+        whole: ReadPlan | None = None
+        if (wanted := read.scan.first_matches) is not None:
             read.statistics = self._reads.estimator.of(read.stored.table)
-            whole: ReadPlan = await self._reads.compute(read)
-            if finds_few_rows(whole):
+            # Without keys, the first rows take only one read, so no estimate that may be wrong should prevent it.
+            whole = await self._read_plan(read) if wanted.column >= 0 else None
+            if whole is not None and finds_few_rows(whole):
                 return whole
             if (first := await first_matches(self._reads, read)) is not None:
                 return first
-            if not read.scan.recursion:
-                return whole
         if read.scan.recursion and (reached := await reachable_rows(self._reads, number, read)) is not None:
             return reached
+        return await self._read_plan(read) if whole is None else whole
+
+    async def _read_plan(self, read: PlanRead) -> ReadPlan:
         read_plan: ReadPlan = await self._reads.compute(read)
         return read_plan
 
@@ -191,8 +194,7 @@ class ScanReader:
         context = context_of(execution.context, scan, self._reads.searches is not None)
         locate = PlanRead(context, plan.tables[scan.table], scan, execution.gathered.values, plan.parameters, sources)
         locate.is_locking = self._reads.estimator.is_locking and not context.at_snapshot
-        if execution.gathered.page is None:  # a page takes a projection for a sign that it cannot become smaller
-            locate.projection = plan.loaded_columns.get(scan.table, ())
+        locate.projection = plan.loaded_columns.get(scan.table, ())
         if scan.first_by is not None:
             locate.limit = scan.first_count
             locate.order = scan.first_by
@@ -202,8 +204,7 @@ class ScanReader:
 
     async def read_alone(self, read: PlanRead) -> Fetched:
         """Reads a scan that has a limit, without the help of the others."""
-        read_plan: ReadPlan = await self._reads.compute(read)
-        return (await self._reads.fetch([read_plan]))[0]
+        return (await self._reads.fetch([await self._read_plan(read)]))[0]
 
     # -- into temporary files
 

@@ -348,7 +348,10 @@ class LocalReader:
 
     def try_inline(self, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Works like `read_on_loop`, but also returns None if the fragments need a worker."""
-        return self.read_on_loop(fragments, ts) if self._suits_loop(fragments) else None
+        try:
+            return self.read_on_loop(fragments, ts) if self._suits_loop(fragments) else None
+        except StoreBlocked:
+            return None
 
     def read_on_loop(self, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Reads on the event loop. Returns None for any failure, which an ordinary read will then handle."""

@@ -26,3 +26,7 @@ UPDATE ruled SET used = (SELECT max(md5(used)) FROM keyless) WHERE id = 2 RETURN
 CREATE TABLE restricting (id int PRIMARY KEY, ruled_id int NOT NULL REFERENCES ruled ON DELETE RESTRICT)
 INSERT INTO restricting VALUES (3, 3)
 DELETE FROM ruled WHERE id IN (SELECT id FROM restricting) -- fails
+CREATE VIEW checked AS SELECT * FROM keyless WHERE used IN (SELECT email FROM ruled) WITH CHECK OPTION
+INSERT INTO checked VALUES ('e1', 'z')
+MERGE INTO keyless k USING wide w ON w.id = 1 AND k.used = 'b' WHEN MATCHED THEN UPDATE SET unused = w.name RETURNING k.unused, w.span
+DELETE FROM keyless USING wide WHERE wide.id = 2 AND unused = 'y' RETURNING md5(wide::text)
