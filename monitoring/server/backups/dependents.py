@@ -49,6 +49,8 @@ class Dependents:
         """Returns why one of the `missing` objects must not be created after the `created` ones, or else ""."""
         if obj.kind == schema.INDEX and obj.needs[0] in self._existing:
             return "building it would run code on the rows of a living table"
+        if cause := self.outdated_keys(obj, has_copies=False):
+            return cause
         restored = self._restored | {new.name for new in created}
         for needed in [self._saved[name] for name in obj.needs if name in self._saved and name not in restored]:
             if needed.name not in self._existing:
@@ -59,6 +61,13 @@ class Dependents:
         for named in taken_names([obj], others, self._existing, self._roles):
             return f"it uses {describe(named)}, whose name another role has taken"
         return ""
+
+    def outdated_keys(self, obj: SchemaObject, has_copies: bool) -> str:
+        """Returns why an index cannot use its saved keys, or else "". Computing new ones would run a user's code."""
+        if obj.kind != schema.INDEX:
+            return ""
+        other = renaming.other_keys_from(obj, list(self._saved.values()), self._existing, has_copies)
+        return "" if other is None else f"{describe(other)} may give it other keys than at the time of the backup"
 
     def omission(self, obj: SchemaObject, cause: str) -> Omission:
         # The statements find what they need by name, so they would use the object of that name which the restore has

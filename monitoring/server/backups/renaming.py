@@ -102,19 +102,42 @@ def changed_since(
     return list(changed.values())
 
 
+def other_keys_from(
+    index: SchemaObject, saved: list[SchemaObject], existing: dict[str, SchemaObject], has_copies: bool
+) -> SchemaObject | None:
+    """Returns an `existing` function or type with which an index may compute other keys than the saved ones.
+
+    If the index `has_copies` of what has changed, that can only be an object which a function's body looks up by name.
+    """
+    code = [obj for obj in saved if obj.kind in _COPIED_KINDS]
+    used = schema.with_needs(code, [obj for obj in code if obj.name in index.needs and obj.kind == schema.FUNCTION])
+    functions = [obj for obj in used if obj.kind == schema.FUNCTION]
+    if has_copies:
+        used = schema.with_needs(code, [obj for each in functions for obj in schema.named_in_body(each, code)])
+    changed = [existing[obj.name] for obj in used if obj.name in existing and not _is_alike(obj, existing[obj.name])]
+    saved_names = {obj.name for obj in saved}
+    newer = [obj for obj in existing.values() if obj.name not in saved_names and obj.kind == schema.FUNCTION]
+    names = {short_name(obj) for obj in used}
+    overloads = [obj for each in functions for obj in schema.named_in_body(each, newer) if short_name(obj) in names]
+    return next(iter(changed + overloads), None)
+
+
 def _still_fits(saved: SchemaObject, present: SchemaObject, roles: SavedRoles) -> bool:
     """Returns whether the restored table can use the cluster's `present` object in place of the `saved` one.
 
-    An enum fits if it has only got more labels, and any other object must be unchanged. Its owner must be trusted.
+    It must be alike, and its owner must be trusted.
     """
+    is_same_enum = _is_enum(saved) and _is_enum(present) and roles.is_original(saved, present)
+    return _is_alike(saved, present) and (roles.is_trusted(saved, present) or is_same_enum)
+
+
+def _is_alike(saved: SchemaObject, present: SchemaObject) -> bool:
+    """Returns whether an object is unchanged, or is an enum that has only got more labels."""
     old, new = (
         [sql for sql in schema.statements(obj.script) if sql.startswith(("CREATE ", "ALTER "))]
         for obj in (saved, present)
     )
-    is_trusted = roles.is_trusted(saved, present)
-    if _is_enum(saved) and _is_enum(present):
-        return _strings_in(old) <= _strings_in(new) and (is_trusted or roles.is_original(saved, present))
-    return old == new and is_trusted
+    return _strings_in(old) <= _strings_in(new) if _is_enum(saved) and _is_enum(present) else old == new
 
 
 def _is_enum(obj: SchemaObject) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable
 from graphlib import TopologicalSorter
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from monitoring.server.backups.archive import BackupError
@@ -172,6 +173,14 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
     words = words_of(caller)
     named = [obj for obj in definitions if obj.kind.startswith(_COMPUTING) and is_named(obj, words)]
     return named + [obj for obj in definitions if obj.kind == EXTENSION]
+
+
+def named_in_body(function: SchemaObject, definitions: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns the objects that a function may look up by their names when it runs. They include the function itself
+    only if it may be recursive.
+    """
+    without_name = replace(function, script=statements(function.script)[0].partition("(")[2])
+    return [obj for obj in _named_by(without_name, definitions) if obj.name not in function.needs]
 
 
 def words_of(obj: SchemaObject) -> set[str]:

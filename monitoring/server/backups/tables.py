@@ -132,6 +132,15 @@ class TableRestore:
     def _dependents(self, restored: list[SchemaObject], existing: dict[str, SchemaObject]) -> Dependents:
         return Dependents(self._saved.objects, [] if self._is_copy else restored, existing, self._roles)
 
+    def _outdated_indexes(self, plan: _Plan, existing: dict[str, SchemaObject]) -> dict[str, Omission]:
+        """Returns the table's indexes that cannot use their saved keys, by their names."""
+        dependents = self._dependents(plan.missing, existing)
+        return {
+            obj.name: dependents.omission(obj, cause)
+            for obj in plan.missing
+            if (cause := dependents.outdated_keys(obj, has_copies=True))
+        }
+
     def _with_stand_ins(self, objects: list[SchemaObject], existing: dict[str, SchemaObject]) -> list[SchemaObject]:
         """Returns the objects with all that they need. Raises BackupError.
 
@@ -153,7 +162,8 @@ class TableRestore:
         """
         dependents = self._dependents(plan.missing, existing).missing
         views = [obj for obj in dependents if schema.is_materialized(obj)]
-        needed = self._with_stand_ins(plan.missing + views, existing)
+        outdated = self._outdated_indexes(plan, existing)
+        needed = [obj for obj in self._with_stand_ins(plan.missing + views, existing) if obj.name not in outdated]
         short_name = self._new_name.rpartition(".")[2]
         if plan.changed:
             hidden.run([renaming.creation_with_copies(needed, plan.changed, short_name)])
@@ -179,7 +189,8 @@ class TableRestore:
         """Is the body of the transaction that publishes the table. Raises _Outdated if it must start over."""
         roles = self._roles
         existing = database.objects()
-        if self._plan(existing) != plan:
+        outdated = self._outdated_indexes(plan, existing)
+        if self._plan(existing) != plan or any(obj.name in outdated for obj in objects):
             raise BackupError("an object that the table needs was changed during the restore: try again")
         for creation in schema.pre_data(objects):
             database.run(renaming.without_rivals(creation, existing))
@@ -204,7 +215,7 @@ class TableRestore:
         else:
             listed = [one_line(f"Restored with it: {', '.join(map(describe, added))}.")] if added else []
             notes = (*listed, *grantees_note(granted, roles), *as_notes(omissions + lost_grants))
-        return Restored(len(counts), sum(counts), notes)
+        return Restored(len(counts), sum(counts), (*notes, *as_notes(list(outdated.values()))))
 
     def _add_views(
         self, database: Destination, hidden: Destination, dependents: Dependents, existing: dict[str, SchemaObject]

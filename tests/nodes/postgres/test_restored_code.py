@@ -12,6 +12,7 @@ from nodes.sql.databases import all_databases, find_database
 from nodes.sql.schema import SYSTEM_TABLE
 from tests.support.backups import back_up, restore_from
 from tests.support.waiting import eventually
+from txstore.errors import ConstraintViolation
 from txstore.protocol import temporary
 from txstore.protocol.requests import Request, SchemaObject, Statement, StatementContext
 
@@ -107,3 +108,32 @@ def test_an_older_table_with_a_reserved_name_is_no_database(caplog):
     assert (all_databases([table]), by_database([saved])) == (all_databases([]), by_database([]))
     assert selected_ids([saved], "", "") == set()
     assert '"@/x" is left out' in caplog.text
+
+
+@pytest.mark.long
+def test_a_restore_leaves_out_an_index_whose_saved_keys_its_function_no_longer_gives(client, tmp_path):
+    one = client.in_database("one")
+    define = "CREATE OR REPLACE FUNCTION inner_key(n int) RETURNS int IMMUTABLE RETURN n + {}".format
+    for sql in (
+        define(0),
+        "CREATE FUNCTION by_name(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT public.inner_key(n)'",
+        "CREATE FUNCTION by_id(n int) RETURNS int IMMUTABLE RETURN inner_key(n)",
+        "CREATE TABLE t AS SELECT 1 AS n",
+        "CREATE UNIQUE INDEX t_named ON t (by_name(n))",
+        "CREATE UNIQUE INDEX t_bound ON t (by_id(n))",
+        "CREATE MATERIALIZED VIEW v AS TABLE t",
+        "CREATE UNIQUE INDEX v_bound ON v (by_id(n))",
+    ):
+        one.execute(sql, timeout=60)
+    archive = back_up(client, tmp_path)
+    for sql in (define(1), "DROP TABLE t CASCADE"):
+        one.execute(sql, timeout=60)
+    notes = "\n".join(restore_from(client, archive, Target(table="t", database="one"), "t").notes)
+    for sql in ("INSERT INTO t VALUES (0)", "REFRESH MATERIALIZED VIEW v"):
+        one.execute(sql, timeout=60)
+    # The function of the remaining index has a copy of the old one.
+    with pytest.raises(ConstraintViolation, match="t_bound"):
+        one.execute("INSERT INTO t VALUES (1)", timeout=60)
+    assert one.execute("SELECT indexname FROM pg_indexes WHERE schemaname = 'public'").rows == [["t_bound"]]
+    assert "CREATE UNIQUE INDEX t_named" in notes
+    assert "CREATE UNIQUE INDEX v_bound" in notes
