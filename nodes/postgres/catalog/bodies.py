@@ -28,6 +28,7 @@ from txstore.protocol.quoting import quote_literal
 
 # These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
+_QUERY_CLAUSES = frozenset(("as", "distinct", "from", "where", "order", "limit"))
 _COMMANDS = ("lock", "set", "reset")
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 
@@ -175,13 +176,13 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
         elif first == "refresh" and not records and (call := _refresh_call(body, tokens)):
             edits.append((whole, f"{_EDGE}IF {call} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))
         elif not (records and _only_executes(tokens)) and (dynamic := _dynamic_sql(body, tokens)):
-            edits.append((dynamic, f"{_EDGE} {_ADAPTED}(({_EDGE}{dynamic.text}{_EDGE})::text){_EDGE}"))
+            edits.append((dynamic, f"{_EDGE} {_call_with(_ADAPTED, dynamic.text)}{_EDGE}"))
         # DDL and SET have no variables, so their text is recorded and then executed.
         elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
             edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
         elif records and _only_executes(tokens):
             rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
-            edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))
+            edits.append((rest, f"{_EDGE}{_call_with(_RECORD, rest.text)}; {_MARK}{_EDGE}"))
         # These may have variables, so they stay as they are, and a copy of their text is recorded.
         elif records and first in (*_REPLAYABLE, "create"):
             # The copy must equal the text that PostgreSQL reports. Except for these two, that keeps a final comment.
@@ -193,6 +194,13 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
             edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
+
+
+def _call_with(function: str, expression: str) -> str:
+    """Returns our call on the text of an EXECUTE. In PL/pgSQL, that expression may go on like a query, as with FROM."""
+    words = [token.text for token in _outermost(tokenize(expression))]
+    select = "" if _QUERY_CLAUSES.isdisjoint(words) else "SELECT "
+    return f"{function}(({select}{_EDGE}{expression}{_EDGE})::text)"
 
 
 def _refresh_call(body: str, tokens: list[Token]) -> str:

@@ -29,3 +29,7 @@ SELECT txstore_run_command($$NOTIFY log, E'a' --$$ || chr(10) || ') IS NULL; SEL
 SELECT txstore_run_command('SET app.a = 1; RESET ROLE') -- refused
 CREATE FUNCTION undone() RETURNS void SET lock_timeout = 100 LANGUAGE sql AS 'SET LOCAL lock_timeout = 200'
 SELECT undone() -- refused
+-- The text may come from a FROM clause of the EXECUTE itself.
+CREATE TABLE queries AS SELECT 'SELECT 5' AS sql
+CREATE FUNCTION stored() RETURNS SETOF int LANGUAGE plpgsql AS $$ DECLARE n int; BEGIN EXECUTE sql FROM queries; EXECUTE max(sql) FROM queries INTO n; RETURN NEXT n; RETURN QUERY EXECUTE sql FROM queries; END $$
+SELECT *, pg_get_functiondef('stored'::regproc) FROM stored()
