@@ -140,10 +140,12 @@ CREATE PROCEDURE pg_catalog.txstore_toggle_generated(target regclass, columns te
         WHERE attrelid = target AND attname = ANY(columns) AND attgenerated <> 'v';
 END $$;
 
--- Does the same for several tables, whose ids are mapped to their columns.
-CREATE PROCEDURE pg_catalog.txstore_toggle_all_generated(columns jsonb) LANGUAGE plpgsql
+-- Does the same for all stored generated columns of several tables.
+CREATE PROCEDURE pg_catalog.txstore_toggle_all_generated(tables regclass[]) LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ DECLARE target oid; names text[]; BEGIN
-    FOR target, names IN SELECT key, ARRAY(SELECT jsonb_array_elements_text(value)) FROM jsonb_each(columns) LOOP
+    FOR target, names IN SELECT attrelid, array_agg(attname) FROM pg_attribute
+        WHERE attrelid = ANY(tables) AND 's' IN (attgenerated, attinhcount::int::"char") GROUP BY attrelid
+    LOOP
         CALL txstore_toggle_generated(target, names);
     END LOOP;
 END $$;
@@ -219,14 +221,12 @@ CREATE PROCEDURE pg_catalog.txstore_queue_events(ids oid[], events json) LANGUAG
     SET search_path = public AS $$
 DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE oid = ANY(ids));
     rules oid[] := ARRAY(SELECT oid FROM pg_constraint WHERE oid = ANY(txstore_rules(tables, '{}')) AND contype <> 'n');
-    generated jsonb := (SELECT jsonb_object_agg(attrelid, names) FROM (SELECT attrelid, array_agg(attname) AS names
-        FROM pg_attribute WHERE attrelid = ANY(tables) AND attgenerated = 's' GROUP BY attrelid) AS stored);
     id oid; e record; place tid; marking text := 'SET LOCAL txstore.event = %s'; BEGIN
     CALL txstore_suspend(rules);
     CALL txstore_mute(tables, true);
     FOREACH id IN ARRAY ids LOOP CALL txstore_stand_in(id); END LOOP;
     CALL txstore_open_tables(tables, true);
-    CALL txstore_toggle_all_generated(generated);
+    CALL txstore_toggle_all_generated(tables);
     FOR e IN SELECT t.oid, (pg_identify_object('pg_class'::regclass, tgrelid, 0)).identity AS target,  -- with its schema
             j ->> 1 AS role, j ->> 2 AS old, j ->> 3 AS new, (
             SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
@@ -247,7 +247,7 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
     END LOOP;
     CALL txstore_become('txstore');
     EXECUTE format(marking, 0);
-    CALL txstore_toggle_all_generated(generated);
+    CALL txstore_toggle_all_generated(tables);
     CALL txstore_open_tables(tables, false);
     CALL txstore_resume_constraints();
 END $$;
