@@ -55,6 +55,10 @@ _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|v
 # A SELECT with one of these words may write or lock.
 _MAY_WRITE = frozenset(("for", "nextval", "setval", "into", "pg_notify"))
 SCANNED_CHARACTERS = 2_000  # `is_plain_select` looks no further
+_FALSE = ("false", "off", "0")
+_EXPLAIN_OPTIONS = frozenset(
+    ("verbose", "costs", "settings", "buffers", "serialize", "wal", "timing", "summary", "memory", "format")
+)
 _OTHER_SOURCES = frozenset(("lateral", "only", "join", "union", "intersect", "except"))
 
 
@@ -87,19 +91,24 @@ def explain_length(words: list[str]) -> int:
 
 def asks_to_analyze(words: list[str]) -> bool:
     """Returns whether a statement is an EXPLAIN with the option ANALYZE. That option makes a write take effect, so this
-    raises BadRequest unless its value is clear.
+    raises BadRequest unless its value is clear, and the other options are valid beside it.
     """
     options = words[1 : explain_length(words)]
     if options[:1] != ["("]:
         return "analyze" in options or "analyse" in options
     analyzes = False
+    invalid = ""
     for option in " ".join(options[1:-1]).split(" , "):
         name, _, value = option.partition(" ")
         if name in ("analyze", "analyse", '"analyze"'):
             value = value.strip("'\"").lower()
-            if value not in ("", "true", "on", "1", "false", "off", "0"):
+            if value not in ("", "true", "on", "1", *_FALSE):
                 raise BadRequest("analyze requires a Boolean value", sqlstate="42601")
-            analyzes = value not in ("false", "off", "0")
+            analyzes = value not in _FALSE
+        elif name.strip('"') not in _EXPLAIN_OPTIONS and not (name == "generic_plan" and value in _FALSE):
+            invalid = name
+    if analyzes and invalid:
+        raise BadRequest(f'EXPLAIN ANALYZE cannot have the option "{invalid:.80}"', sqlstate="42601")
     return analyzes
 
 

@@ -229,10 +229,11 @@ def _exported(cluster: Cluster, commands: list[Command]) -> HttpResponse:
 
 def _result(command: Command, result: Result, max_rows: int) -> dict[str, Any]:
     """Formats the result of one statement. `changed` counts the rows that it wrote, and is None for a read."""
+    counts_writes = command.kind == CommandKind.WRITE and command.tag not in ("SELECT", "EXPLAIN")
     return {
         # PostgreSQL's tag for an INSERT is "INSERT 0", which the number of rows follows.
         "tag": command.tag.removesuffix(" 0"),
-        "changed": result.row_count if command.kind == CommandKind.WRITE and command.tag != "SELECT" else None,
+        "changed": result.row_count if counts_writes else None,
         "columns": result.columns,
         "rows": [[_shortened(value) for value in row] for row in result.rows[:max_rows]],
         "has_more": bool(result.next) or len(result.rows) > max_rows,

@@ -165,7 +165,9 @@ async def carried_out(
     they have looked at.
     """
     reads.log = ReadLog()
-    plain = msgspec.structs.replace(bound, is_explained=False, is_carried_out=False, from_json=False)
+    plain = msgspec.structs.replace(bound, is_explained=False, from_json=False)
+    if bound.gathered is not None:
+        bound.gathered.may_spool = True  # nobody gets the result, so it may have any size
     begun_us = reads.statements.clock_us()
     (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(await run(plain)), type=list[Result])
     time_ms = (reads.statements.clock_us() - begun_us) / 1000

@@ -68,7 +68,7 @@ class Execution:
                 for_session = access.keep_effects(self.gathered, outcome.effects)
                 if self.gathered.session:
                     outcome.result = extended(outcome.result, [], for_session)
-            if outcome.spooled_pages:
+            if outcome.spooled_pages and not self.bound.is_carried_out:  # EXPLAIN shows no rows
                 access.keep_spool(self.spools[-1])
                 self.gateway.spool.keep(self.spools.pop(), self.reads.user, outcome.spooled_pages)
             return outcome.result

@@ -8,6 +8,8 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.nodes.sql.differential import PATHS, store
+from txstore.errors import BadRequest
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
 SHOP = [
     "CREATE TABLE customers (id INT PRIMARY KEY, email TEXT UNIQUE, visits INT)",
@@ -144,3 +146,19 @@ def test_a_row_that_its_transaction_has_deleted_cannot_fail_an_explain(session, 
         session.execute("DELETE FROM orders WHERE id = 7")
         assert explained(session, f"{head} WHERE 10 / (price - 7) = 1")["Evaluator"] == "shards"
         assert session.execute("SELECT id FROM orders WHERE 10 / (price - 7) = 10").fetchall() == [(8,)]
+
+
+@pytest.mark.parametrize("option", ["dry_run", "generic_plan"])
+def test_explain_analyze_with_an_invalid_option_writes_nothing(shop, option):
+    with pytest.raises(BadRequest, match=option):
+        shop.execute(f"EXPLAIN (ANALYZE, {option}) DELETE FROM orders WHERE id = 9")
+    assert shop.execute("SELECT id FROM orders WHERE id = 9").rows == [[9]]
+
+
+@pytest.mark.long
+def test_explain_analyze_takes_a_function_whose_rows_fit_into_no_message(shop):
+    shop.execute("CREATE FUNCTION padding() RETURNS text RETURN repeat('x', 1 << 20)")
+    count = (MAX_MESSAGE_BYTES >> 20) + 2
+    lines = shop.execute(f"EXPLAIN ANALYZE SELECT padding() FROM generate_series(1, {count})").rows
+    assert any(f"was carried out (rows={count} " in line for (line,) in lines)
+    shop.execute("DROP FUNCTION padding")

@@ -83,6 +83,10 @@ def test_the_console_has_only_the_rights_of_its_user(cluster: Cluster) -> None:
     assert write in writer.get("/admin/console/", {"sql": write}).text
     for sql in (write, f"WITH d AS ({write}) SELECT 1", "DROP TABLE pets", "SELECT 1 FROM pets FOR UPDATE"):
         assert "did not happen. the user may-read may not write" in text_of(run(staff("read"), sql))
+    explained = "EXPLAIN ANALYZE DELETE FROM owners WHERE id = 0"
+    assert "may not write" in text_of(run(staff("read"), explained))
+    page = text_of(run(writer, explained))
+    assert ("was carried out (rows=0 " in page, "EXPLAIN changed" in page) == (True, False)
     assert "are reserved for the store" in text_of(run(writer, "CREATE TABLE txstore_mine (id INT)"))
     assert text_of(run(staff("read"), "SELECT current_user, count(*) FROM owners")).count("may-read 500") == 1
 
