@@ -113,12 +113,12 @@ def other_keys_from(
     used = schema.with_needs(code, [obj for obj in code if obj.name in index.needs and obj.kind == schema.FUNCTION])
     functions = [obj for obj in used if obj.kind == schema.FUNCTION]
     if has_copies:
-        used = schema.with_needs(code, [obj for each in functions for obj in schema.named_in_body(each, code)])
+        used = schema.with_needs(code, [obj for caller in functions for obj in schema.named_in_body(caller, code)])
     changed = [existing[obj.name] for obj in used if obj.name in existing and not _is_alike(obj, existing[obj.name])]
     saved_names = {obj.name for obj in saved}
     newer = [obj for obj in existing.values() if obj.name not in saved_names and obj.kind == schema.FUNCTION]
     names = {short_name(obj) for obj in used}
-    overloads = [obj for each in functions for obj in schema.named_in_body(each, newer) if short_name(obj) in names]
+    overloads = [obj for caller in functions for obj in schema.named_in_body(caller, newer) if short_name(obj) in names]
     return next(iter(changed + overloads), None)
 
 
