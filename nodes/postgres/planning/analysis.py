@@ -228,11 +228,11 @@ def _analyse(
 
 def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: TypedStatement | None = None) -> Plan:
     """Completes `typed.plan`, and returns it. For a template, `written` is the statement with its literals."""
-    sql, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
+    _, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
     if runs_code:
         _plan_code(database, plan, stmt.sql, query)
         if stmt.is_explained:
-            _settle_explained(plan, sql)
+            _settle_explained(plan)
         return plan
     generic_plan = cache(partial(_generic_plan, database, stmt.sql, referenced))
     permission_checks.check(database, plan, query, referenced, generic_plan)
@@ -261,7 +261,7 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
     if searches is not None and not stmt.is_explained:
         plan.wanted_indexes = wanted_indexes(searches, query)
     if stmt.is_explained:
-        _settle_explained(plan, sql)
+        _settle_explained(plan)
     if plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
@@ -345,16 +345,17 @@ def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
 def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:
     """Marks the plan as an EXPLAIN. Raises NotSupported if that would reveal what a view hides."""
     plan.is_explained = True
+    plan.is_carried_out = text.asks_to_analyze(sql)  # until `_settle_explained`
     plan.explain_format = text.explain_format(sql)
     relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
     permission_checks.refuse_explaining_barriers(database, relation_ids)
 
 
-def _settle_explained(plan: Plan, sql: str) -> None:
+def _settle_explained(plan: Plan) -> None:
     """Decides whether an EXPLAIN carries out its statement, or changes nothing. A plain query needs no choice."""
     gathered = plan.gathered
     has_effects = gathered is not None and (gathered.runs_code or gathered.has_effects or bool(gathered.sequences))
-    plan.is_carried_out = text.asks_to_analyze(sql) and (bool(plan.changed) or has_effects)
+    plan.is_carried_out = plan.is_carried_out and (bool(plan.changed) or has_effects)
     if not plan.is_carried_out:
         plan.changed = []
 

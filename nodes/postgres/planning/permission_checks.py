@@ -62,7 +62,8 @@ def check(
         if error.info.sqlstate != "42501":
             raise
         # The error's detail tells the gateway that the denied statement was a write.
-        if not plan.is_explained and any(_writes(database, node) for node in tree.walk(query)):
+        is_dry_run = plan.is_explained and not plan.is_carried_out
+        if not is_dry_run and any(_writes(database, node) for node in tree.walk(query)):
             error.info.detail = {**error.info.detail, DENIED_WRITE: True}
         plan.denial = error.info
         plan.is_reusable = False
