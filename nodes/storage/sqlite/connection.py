@@ -127,6 +127,7 @@ _WAL_KEPT_BYTES = 32 << 20
 BUSY_MS = 5_000
 _VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values that no result could carry
 _SHORT_VALUE_BYTES = 64 << 10  # applies under a time budget, because copying or comparing a value cannot be interrupted
+_SHORT_SQL_CHARACTERS = 32_000  # likewise for preparing, which takes 7 ms for 1,000 comparisons and 700 for 11,000
 _INTERNAL_VALUE_BYTES = 256 << 20  # the engine itself must handle log entries of any length
 _CHECKSUM_BYTES = 8
 _SCAN_TRACE = "scans"  # tells our tracer from others
@@ -216,6 +217,8 @@ class SqliteConnection:
         Raises STATEMENT_ERRORS if it fails, TooLarge for an oversized result, and BudgetExceeded if it exceeds
         `budget`.
         """
+        if len(sql) > _SHORT_SQL_CHARACTERS and self.budget.is_limited:
+            raise BudgetExceeded
         self.sandbox.close(writable)
         self.counted_bytes = 0
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _VALUE_BYTES)

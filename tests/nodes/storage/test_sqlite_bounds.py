@@ -39,6 +39,13 @@ def test_an_evaluation_over_its_budget_is_interrupted_and_changes_nothing() -> N
     engine.close()
 
 
+def test_a_text_that_is_slow_to_prepare_exceeds_any_budget(engine: SqliteEngine) -> None:
+    long = reads(f"SELECT id FROM t2_1 WHERE id = 1 AND CASE {'WHEN balance = 7 THEN 0 ' * 2_000} ELSE 1 END")
+    with pytest.raises(BudgetExceeded):
+        engine.evaluate([long], budget_ms=60_000)
+    assert engine.evaluate([long]).error is None
+
+
 def test_the_budget_is_for_all_fragments_together() -> None:
     seconds = itertools.count()
     engine = with_accounts(SqliteEngine(None, clock=lambda: float(next(seconds))), (1, 100))
