@@ -163,6 +163,8 @@ def analyse(
         plan.namespace = database.entries.namespace
         _deny_if_closed(database, plan)
         return plan
+    except RecursionError:
+        raise TooLarge("this statement is nested too deeply: write it with fewer levels", sqlstate="54001") from None
     finally:
         database.names.times = DEFAULT_TIMES
 

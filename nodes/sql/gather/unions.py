@@ -200,17 +200,19 @@ class _NodeUnions:
 
     # -- branches
 
-    def _branches(self, parts: list[Node]) -> list[list[KeySearch]]:
-        """Returns the possible searches for each branch of the conjunction `parts`, or [] if a branch has none."""
+    def _branches(self, parts: list[Node], depth: int = 0) -> list[list[KeySearch]]:
+        """Returns the possible searches for each branch of the conjunction `parts`, or [] if a branch has none. Each of
+        the `depth` ORs around it has at least one other branch.
+        """
         others = [part for part in parts if part.get("boolop") != "or"]
         for part in [
             candidate
             for candidate in parts
-            if candidate.get("boolop") == "or" and len(candidate["args"]) <= MAX_BRANCHES
+            if candidate.get("boolop") == "or" and depth + len(candidate["args"]) <= MAX_BRANCHES
         ]:
             branches = []
             for argument in part["args"]:
-                if not (inner := self._branches(conjuncts(argument) + others)):
+                if not (inner := self._branches(conjuncts(argument) + others, depth + 1)):
                     break
                 branches += inner
             else:

@@ -55,6 +55,10 @@ def assert_agrees(databases, sql):
     assert not difference(theirs, ours, is_ordered=False)
 
 
+def test_the_search_for_a_union_ends_in_deeply_nested_ors(tables):
+    assert_agrees(tables, f"SELECT id FROM t WHERE {nested(2_000, 1)}")
+
+
 @pytest.mark.parametrize("count", [1_100, long(11_000)])
 @pytest.mark.parametrize("kind", conditions(0))
 def test_a_query_may_have_thousands_of_conditions(tables, kind, count):
