@@ -75,6 +75,9 @@ END $$;
 -- Runs a SET, RESET, LOCK TABLE or NOTIFY of a function in SQL. The sandbox takes its statements for ours, so it must run
 -- nothing but a call that txstore_adapted_statement has made. It has the role and the search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_run_command(statement text) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
+    IF NOT pg_catalog.txstore_real_current_setting('debug_print_parse')::pg_catalog.bool THEN  -- its plan would hide the effect
+        RAISE feature_not_supported USING MESSAGE = 'txstore_run_command outside a function: send the command itself';
+    END IF;
     EXECUTE pg_catalog.txstore_call_for(statement);
     RETURN false;
 END $$;

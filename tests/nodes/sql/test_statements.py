@@ -192,8 +192,14 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     built_in = ["array_sample", "array_shuffle", "gen_random_uuid", "uuidv4", "uuidv7"]
     reviewed = {"cluster_rows", "lock_table", "number_planning", *random, *[f"real_{name}" for name in built_in]}
     reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
-    reviewed |= {"refresh"}  # it works only while the sandbox watches
+    reviewed |= {"refresh", "run_command"}  # they work only while the sandbox watches
+    reviewed |= {"call_for"}  # it only returns a text
     assert {name.removeprefix("txstore_") for (name,) in store.execute(volatile).rows} == reviewed
+
+
+def test_a_plain_statement_cannot_run_the_command_of_a_function(store):
+    with pytest.raises(NotSupported, match="outside a function"):
+        store.execute("SELECT txstore_run_command('NOTIFY news')")
 
 
 def test_a_plain_statement_cannot_refresh_a_view_past_the_sandbox(store):
