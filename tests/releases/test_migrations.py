@@ -16,6 +16,8 @@ from tests.support.waiting import TIMEOUT_S
 from txstore.config.data_dir import DataDir
 from txstore.protocol.namespaces import BUILT_IN, UNKNOWN_NAMESPACE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def data_dir(tmp_path: Path, request: pytest.FixtureRequest) -> DataDir:

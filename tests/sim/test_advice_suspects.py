@@ -16,6 +16,8 @@ from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession, reported_periods
 from txstore.protocol.workload import LoopCounts, StatisticsPeriod
 
+pytestmark = pytest.mark.slow
+
 ROWS = 1_200
 ODD = '"my.shop"."Or""der"'
 SETUP = (

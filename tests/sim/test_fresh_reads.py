@@ -19,6 +19,8 @@ from tests.sim.workloads.operations import as_received
 from txstore.protocol import ids
 from txstore.protocol.requests import Isolation
 
+pytestmark = pytest.mark.slow
+
 BY_KEY = "SELECT balance FROM accounts WHERE id = $1"
 JOIN = "SELECT b.balance FROM accounts a JOIN accounts b ON b.id = a.partner WHERE a.id = $1"
 DEPOSIT = "UPDATE accounts SET balance = 1 WHERE id = $1"

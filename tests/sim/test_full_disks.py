@@ -23,6 +23,8 @@ from txstore.errors import DiskFull
 from txstore.protocol.library_sql import FEED_CREATE, MAP_CREATE
 from txstore.protocol.messages import TxnOp
 
+pytestmark = pytest.mark.slow
+
 LOW = DiskSpace("little is free")
 BLOCKED = DiskSpace("nothing is free", is_blocked=True)
 INSERT = "INSERT INTO t VALUES (100, 0)"

@@ -8,12 +8,16 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+
+pytestmark = pytest.mark.slow
 
 SCHEMA = (
     roles_sql(),

@@ -24,6 +24,8 @@ from txstore.protocol.messages import ActivityRequest, CancelRequest, TxnOp
 from txstore.protocol.requests import MAX_TIMEOUT_MS, Reply, Statement, TxnState
 from txstore.protocol.workload import ActiveRequest, RequestState
 
+pytestmark = pytest.mark.slow
+
 SHORT_RETENTION = Constants(
     history_kept_ms=2_000,
     snapshot_age_max_ms=12_000,

@@ -11,6 +11,8 @@ from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
 
+import pytest
+
 from nodes.core.raft.messages import Append
 from nodes.core.txn.messages import Execute, Finished, Outcome, RefusalCause, Refused
 from nodes.core.txn.participant import spilling
@@ -23,6 +25,8 @@ from tests.sim.sql_sessions import SimServer
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState
+
+pytestmark = pytest.mark.slow
 
 KEYS = [key for key in range(800) if ShardMap(2).shard_of(shard_slot(("INT",), (key,))) == 1]
 NEAR = KEYS[0]

@@ -19,6 +19,8 @@ from tests.sim.splitting import begin, call, forget_splits, rows
 from txstore.errors import StoreError
 from txstore.protocol.messages import TxnOp
 
+pytestmark = pytest.mark.slow
+
 ROWS = 600
 SETUP = (
     "CREATE TABLE tasks (id int PRIMARY KEY, team int NOT NULL, due int, is_done boolean NOT NULL, name text NOT NULL)",

@@ -16,6 +16,8 @@ from tests.support.tiers import long
 from txstore.errors import StoreError
 from txstore.protocol.messages import TxnOp
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def stage() -> Iterator[Family]:

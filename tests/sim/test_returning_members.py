@@ -18,6 +18,8 @@ from tests.sim.simulation import Simulation
 from tests.support.tiers import sampled
 from txstore.protocol import ids
 
+pytestmark = pytest.mark.slow
+
 
 def leaders(simulation: Simulation) -> dict[str, Group]:
     groups = [group for driver in simulation.cluster.drivers() for group in driver.groups.values()]

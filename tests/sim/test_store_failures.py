@@ -25,6 +25,8 @@ from txstore.errors import ReplicaStopped, StoreDamaged
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 
 def fails(*arguments: Any) -> Any:
     raise ReplicaStopped("disk I/O error")

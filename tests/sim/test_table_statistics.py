@@ -21,6 +21,8 @@ from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep, roles_sq
 from tests.sim.sql_sessions import SimServer
 from txstore.protocol.requests import DEFAULT_CONTEXT
 
+pytestmark = pytest.mark.slow
+
 ROWS = 3_000
 # The tenant 0 has nine tenths of the rows, and 100 others have three each. One row in 500 has failed.
 TASKS = (

@@ -24,19 +24,16 @@ FIXED_SEED = 0
 FOLDERS_OF_WORKERS = (
     (
         "tests/e2e/sql/",
+        "tests/e2e/admin/",
         "tests/e2e/hosts/",
         "tests/e2e/transactions/",
         "tests/monitoring/",
-        "tests/nodes/postgres/",
-        "tests/nodes/workers/",
     ),
     (
         "tests/nodes/sql/",
-        "tests/e2e/admin/",
         "tests/e2e/data/",
         "tests/e2e/databases/",
         "tests/e2e/deployment/",
-        "tests/e2e/faults/",
         "tests/e2e/monitoring/",
         "tests/e2e/rest/",
     ),

@@ -16,9 +16,6 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.config.data_dir import DataDir
 
-pytestmark = pytest.mark.smoke
-
-
 # Creates three users with their tokens, and one expired token.
 CREATE_USERS = """
 import json

@@ -18,9 +18,6 @@ from txstore.errors import BadRequest, NotFound, StoreError, TransactionAborted,
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState
 
-pytestmark = pytest.mark.smoke
-
-
 OUTCOMES = {
     TxnState.COMMITTED: TxnOutcome.HAPPENED,
     TxnState.ABORTED: TxnOutcome.DID_NOT_HAPPEN,

@@ -18,6 +18,8 @@ from tests.support.alerts import OVERLOAD_ROUNDS, ROUND_S, overload, record_run
 from txstore.config import environment
 from txstore.config.data_dir import DataDir, Host
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3_600
 
 

@@ -16,6 +16,8 @@ from txstore.errors import ConstraintViolation
 from txstore.protocol import temporary
 from txstore.protocol.requests import Request, SchemaObject, Statement, StatementContext
 
+pytestmark = pytest.mark.slow
+
 SCHEMA = """CREATE EXTENSION citext
 CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE SECURITY DEFINER RETURN a
 CREATE FUNCTION folded(a text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT public.helper(a::public.citext)'

@@ -10,6 +10,8 @@ from tests.nodes.sql.differential import DatabasePair, difference
 from txstore.errors import Conflict
 from txstore.protocol.requests import Isolation, Statement
 
+pytestmark = pytest.mark.slow
+
 ORDERS = 3_000
 TABLES = f"""
 CREATE TABLE shows (id INT PRIMARY KEY, tenant INT NOT NULL, name TEXT NOT NULL, label TEXT COLLATE "unicode");

@@ -17,6 +17,8 @@ from tests.nodes.sql.expressions import Generator
 from tests.nodes.sql.one_table import TRAPS, mismatches
 from tests.support.tiers import long
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 900
 PARTS = 10
 

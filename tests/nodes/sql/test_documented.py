@@ -13,6 +13,8 @@ from tests.support.embedded_postgres import Schema
 from tests.support.tiers import sampled
 from txstore.protocol.lexer import split_statements
 
+pytestmark = pytest.mark.slow
+
 PAGE = (Path(__file__).parents[3] / "docs" / "reference/sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 

@@ -38,13 +38,16 @@ LONG_SCRIPTS = (
     "defining_code",
     "dynamic_sql",
 )
+QUICK_SCRIPTS = ("queries", "writes", "types", "triggers", "sequences", "conflicts", "catalogs", "exclusion")
 
 
-@pytest.mark.parametrize(
-    "path",
-    [long(each) if each.stem in LONG_SCRIPTS else each for each in SCRIPTS],
-    ids=lambda path: path.stem,
-)
+def in_its_tier(path):
+    if path.stem in LONG_SCRIPTS:
+        return long(path)
+    return path if path.stem in QUICK_SCRIPTS else pytest.param(path, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize("path", [in_its_tier(path) for path in SCRIPTS], ids=lambda path: path.stem)
 def test_a_script_gets_the_answers_of_postgresql(databases, path):
     lines = [line for line in path.read_text(encoding="utf-8").splitlines() if not line.startswith("--")]
     found = [line + diff for line in lines if (diff := mismatch(databases, line))]

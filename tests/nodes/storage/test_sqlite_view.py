@@ -21,6 +21,8 @@ from tests.support.embedded_postgres import Schema
 from tests.support.schema_changes import putting
 from txstore.errors import StoreError
 
+pytestmark = pytest.mark.slow
+
 TABLES = 25
 TRANSACTIONS = 25
 

@@ -27,9 +27,6 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.config.authority import SERVER, Subject, to_text
 from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 
-pytestmark = pytest.mark.smoke
-
-
 PASSWORDS = [
     "open\u200bsesame",  # the zero-width space becomes a space
     "secret-x\u2090",  # Unicode 3.2 lacks this letter, so nothing is normalized

@@ -19,6 +19,8 @@ from tests.nodes.core.txn.fakes import GATEWAY_NODE, new_id
 from tests.nodes.core.txn.random_tables import HeldLocks, RandomTable
 from tests.nodes.core.txn.sql_shard import SqlShard
 
+pytestmark = pytest.mark.slow
+
 FIRST = new_id(5)
 SECOND = new_id(9)
 
