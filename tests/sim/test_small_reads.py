@@ -67,8 +67,8 @@ def test_only_the_scan_of_a_large_table_needs_workers(
 
 def test_the_shards_scan_if_an_index_has_a_large_share_of_the_rows(session: SimSession) -> None:
     with patch.object(costs, "FEW_ENTRIES", 100):
-        answers, tasks = run_again(session, "SELECT count(*) FROM pages WHERE rank <= 150 AND md5(slug) <> ''")
-    assert answers[0] == ["150"]
+        answers, tasks = run_again(session, "SELECT count(*) FROM pages WHERE rank <= 300 AND md5(slug) <> ''")
+    assert answers[0] == ["300"]
     assert [task.fragments[-1].is_scan for task in tasks if isinstance(task, ReadRows)] == [True, True]
 
 

@@ -32,10 +32,10 @@ FEW_KEYS = 100  # a unique key with at most this many values is taken without an
 # MAX_ENTRIES rows, or one in MAX_ENTRY_RATIO of a large table.
 MAX_ENTRIES = 5_000
 MAX_ENTRY_RATIO = 25
-# A read without locks turns to a scan sooner (`is_slower_than_scan`). An entry takes as long as SCANNED_PER_ENTRY wide
-# rows, but up to FEW_ENTRIES always count as faster.
+# A read without locks turns to a scan sooner (`is_slower_than_scan`), if that has at most SCANNED_PER_ENTRY rows for
+# each entry, which is the factor by which we may exceed PostgreSQL's rows. Up to FEW_ENTRIES always count as faster.
 FEW_ENTRIES = 1_000
-SCANNED_PER_ENTRY = 15
+SCANNED_PER_ENTRY = 3
 SORTED_AGAIN_ROWS = 500.0  # see `_Estimate._limit`
 UNKNOWN_SELECTIVITY = 0.9  # of the conditions that no statistics describe; it is high, because a reader can try again
 _LAST_CHARACTER = "\U0010ffff"
