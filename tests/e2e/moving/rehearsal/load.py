@@ -62,18 +62,18 @@ class Load:
         return self._entries
 
     def try_store_too(self) -> None:
-        self._send(Signal.TRY_STORE)
+        self._send(Signal.TRY_STORE, self._processes)
 
     @contextmanager
-    def paused(self) -> Iterator[None]:
-        """No client has an open transaction during the block."""
-        self._send(Signal.PAUSE)
+    def paused(self, clients: int = CLIENTS) -> Iterator[None]:
+        """None of the first `clients` has an open transaction during the block."""
+        self._send(Signal.PAUSE, self._processes[:clients])
         yield
-        self._send(Signal.RESUME)
+        self._send(Signal.RESUME, self._processes[:clients])
 
-    def _send(self, signal: Signal) -> None:
-        for process in self._processes:
+    def _send(self, signal: Signal, processes: list[subprocess.Popen[bytes]]) -> None:
+        for process in processes:
             process.stdin.write(signal.value)
-        for process in self._processes:
+        for process in processes:
             assert select.select([process.stdout], [], [], self._testbed.timeout_s)[0], "a client's transaction hangs"
             assert process.stdout.read(1) == signal.value, "a client has failed"

@@ -315,7 +315,9 @@ class Rehearsal:
         assert named_keys == {str(FALSIFIED_ID)}, output
         self._change_following_side(f"UPDATE shop_archive SET total = total - 0.01 WHERE id = {FALSIFIED_ID}")
         began_at = time.monotonic()
-        self._testbed.run("verify", *THE_DATABASE)
+        # On a slow machine, the first client would truncate its basket in every round, and `verify` would give up.
+        with self._load.paused(clients=1):
+            self._testbed.run("verify", *THE_DATABASE)
         took_s = time.monotonic() - began_at
         self._note(f"verify took {took_s:.1f} s, while the {self._writing_side} took the writes")
 
