@@ -20,6 +20,8 @@ from tests.sim.orders import ROWS, Operator
 from txstore.errors import BadRequest
 from txstore.protocol.placement import CancelGroupMove, GroupMoveState, MoveReplica, NodeState, SplitShard
 
+pytestmark = pytest.mark.slow
+
 TABLE = (
     "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL)",
     f"INSERT INTO t VALUES {', '.join(f'({id}, 0)' for id in range(ROWS))}",

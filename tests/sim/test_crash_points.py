@@ -23,6 +23,8 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import ACCOUNTS, shard_of
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 SEED = 11
 DOWN_FOR = SECOND // 2
 CUT_FOR = SECOND // 2  # longer than the timeout for a chunk's answer

@@ -26,6 +26,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Reply, Statement
 
+pytestmark = pytest.mark.slow
+
 LOCK = "SELECT FROM parents WHERE id = {} FOR UPDATE".format
 
 

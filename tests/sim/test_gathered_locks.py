@@ -20,6 +20,8 @@ from tests.sim.workloads.operations import as_received
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Statement
 
+pytestmark = pytest.mark.slow
+
 ROWS = (
     "INSERT INTO owners VALUES (1, 'a', 0), (2, 'b', 0), (3, 'c', 0)",
     "INSERT INTO orders VALUES (1, 1, 0), (2, 2, 0)",

@@ -17,6 +17,8 @@ from tests.sim.scripting import until
 from tests.sim.simulation import Simulation
 from tests.support.tiers import sampled
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", sampled(range(12), 12))

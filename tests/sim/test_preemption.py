@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from tests.sim.env.timeline import SECOND
@@ -9,6 +10,8 @@ from tests.sim.lockstep import ADMIN_USER, OTHER_USERS, Client, LockstepCluster,
 from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
 from txstore.protocol import relay
 from txstore.protocol.requests import Request, Statement
+
+pytestmark = pytest.mark.slow
 
 SETUP = (
     roles_sql(),

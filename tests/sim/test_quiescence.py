@@ -19,6 +19,8 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.simulation import simulate
 
+pytestmark = pytest.mark.slow
+
 S1 = 1
 TICK = TICK_MS * MS
 TIMING = Timing()

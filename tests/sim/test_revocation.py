@@ -15,6 +15,8 @@ from tests.sim.workloads.operations import as_received
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 IS_GRANTED = "SELECT has_table_privilege('public', 't', 'UPDATE')"
 REVOKE = "REVOKE UPDATE ON t FROM PUBLIC"
 

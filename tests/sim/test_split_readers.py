@@ -28,6 +28,8 @@ from txstore.protocol.messages import ChangesRequest, VersionsRequest
 from txstore.protocol.requests import END_OF_SHARD, PageRequest, Request, Statement
 from txstore.protocol.versions import VersionScan, VersionsPage
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_MS = 30_000
 
 

@@ -22,6 +22,8 @@ from txstore.errors import OutcomeUnknown
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Reply
 
+pytestmark = pytest.mark.slow
+
 UPDATE = f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
 INDEX = "CREATE UNIQUE INDEX ON t (n)"
 CHANGES = (

@@ -48,8 +48,7 @@ def test_a_session_goes_on_while_its_link_gets_a_new_certificate(server: SqlServ
         assert session.execute("COMMIT").statusmessage == "COMMIT"
 
 
-@pytest.mark.smoke
-@pytest.mark.parametrize("fault", ["kill", "stop"])
+@pytest.mark.parametrize("fault", [pytest.param("kill", marks=pytest.mark.smoke), "stop"])
 def test_an_idle_session_hears_that_its_node_has_gone(server: SqlServer, fault: str) -> None:
     server.cluster.wait_ready(caught_up=True)
     with server.connect() as session:

@@ -10,6 +10,8 @@ from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from
 from txstore.errors import NotSupported
 
+pytestmark = pytest.mark.slow
+
 
 def test_now_is_the_time_of_the_transaction_in_any_spelling(store):
     spellings = [r"E'\tnow'", "U&'now'", r"E'\x6eow'", "u&'!006eow' UESCAPE '!'", "'no'\n'w'", "$now$NOW$now$"]

@@ -19,6 +19,8 @@ from tests.nodes.sql.differential import REFUSED, difference
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest
 
+pytestmark = pytest.mark.slow
+
 RUNS = 9  # a worker prepares the second run, and PostgreSQL tries a generic plan after five more
 
 

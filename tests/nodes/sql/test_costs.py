@@ -20,6 +20,8 @@ from tests.support.samples import ACCOUNTS
 from tests.support.tiers import long
 from txstore.errors import BadRequest, TooLarge
 
+pytestmark = pytest.mark.slow
+
 MAX_SECONDS = 5.0
 LONG = 1_000_000  # characters
 SHORT = 1_000

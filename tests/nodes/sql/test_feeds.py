@@ -14,6 +14,8 @@ from tests.nodes.sql.followed_table import ROWS, replayed, write
 from tests.support.tiers import long
 from txstore.errors import BadRequest
 
+pytestmark = pytest.mark.slow
+
 UPSERT = "INSERT INTO t SELECT g, 0 FROM generate_series(8, 1, -1) AS g ON CONFLICT (id) DO UPDATE SET n = t.n + 1"
 MERGE = """MERGE INTO t USING generate_series(9, 1, -1) AS g ON id::int = g WHEN MATCHED AND g < 3 THEN DELETE
     WHEN MATCHED THEN UPDATE SET n = -n WHEN NOT MATCHED THEN INSERT VALUES (g, g)"""

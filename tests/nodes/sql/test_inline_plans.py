@@ -13,6 +13,8 @@ from nodes.sql.values import inet, intervals, jsonb
 from tests.nodes.sql.differential import difference
 from txstore.errors import ConstraintViolation
 
+pytestmark = pytest.mark.slow
+
 _SCALARS = (
     "0", "-0", "-0.0", "0.0", "1.5", "1.50", "1e2", "1E2", "1e-07", "1e+16", "01", "1.", "9" * 30, "0." + "3" * 20,
     "NaN", "-Infinity", "true", "null", "nul", "", "\f1", " 1\r\n", "\ufeff1", "1\u0661",

@@ -12,6 +12,8 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest
 from txstore.protocol.requests import Request, Statement
 
+pytestmark = pytest.mark.slow
+
 ALICE = 7
 
 

@@ -7,6 +7,8 @@ import pytest
 from tests.nodes.sql import tracker
 from tests.nodes.sql.differential import LARGE_PATHS, database_pair
 
+pytestmark = pytest.mark.slow
+
 FEW = 150
 MINE = "owner = 5 OR due = 14"
 WATCHED = "tickets AS t LEFT JOIN watchers AS w ON w.ticket = t.id"

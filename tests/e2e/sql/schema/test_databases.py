@@ -11,9 +11,6 @@ from psycopg import errors
 from tests.e2e.sql.sessions import differences
 from tests.support.sql_server import PASSWORD, SqlServer
 
-pytestmark = pytest.mark.smoke
-
-
 PATHS = """
 CREATE SCHEMA a; CREATE SCHEMA "B-1"; CREATE TABLE items (id int PRIMARY KEY, v text)
 INSERT INTO items VALUES (1, 'public')
@@ -142,6 +139,7 @@ def test_a_name_may_have_the_current_database_in_front(
     connection.execute("DROP DATABASE protocol (FORCE)")
 
 
+@pytest.mark.smoke
 def test_a_copy_has_the_rows_and_sequences_of_its_template(
     server: SqlServer, connection: psycopg.Connection[Any]
 ) -> None:
