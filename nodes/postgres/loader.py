@@ -29,7 +29,6 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.gather.unused_columns import filler_of
-from nodes.sql.plan import IndexedTable
 from nodes.sql.routines import has_index_with_code, has_triggers, is_checked_by_routine
 from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TEXT, ColumnDef, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
@@ -115,7 +114,7 @@ def suspend_rules_sql(tables: Iterable[TableDef]) -> str:
 def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool = False, skipped: str = "'{}'") -> str:
     """Returns the statement after which new rows of the `written` tables are validated again. `skipped` is an
     expression for the ids of indexes that are not needed."""
-    return f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})"
+    return _with_writers_times(f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})")
 
 
 def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], script: list[str]) -> list[str]:
@@ -166,7 +165,7 @@ def copy_in(
     if enter_sql:
         script = f"{enter_sql}; {script}; {OWN_ROLE_SQL}; SET LOCAL search_path TO DEFAULT"
     elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
-        script += f" WHERE {act_as_owner_sql(sql_name)}; {OWN_ROLE_SQL}"
+        script = _with_writers_times(f"{script} WHERE {act_as_owner_sql(sql_name)}; {OWN_ROLE_SQL}")
     script = as_table(table, script, sql_name)
     if generated := [quote_literal(name) for position, name in names.items() if table.columns[position].is_generated]:
         # COPY refuses generated columns, so they count as ordinary ones meanwhile.
@@ -324,42 +323,37 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
                 raise NotSupported(f"storing this value of the type {column.type.lower()}: store it as text") from error
 
 
-def refuse_unstable_keys(
-    database: EmbeddedDatabase, tables: list[IndexedTable], times: TimeSettings, only_written: bool
-) -> None:
-    """Raises NotSupported if an index that calls a routine gives other keys without the writer's session and clock.
+def prepare_keys_sql(index_defs: Iterable[TableDef], times: TimeSettings, skips_loaded: bool) -> str:
+    """Returns the statement that says how the routines of these indexes compute keys in this transaction, or "".
 
-    A later statement must compute the same keys to delete the entries. So this computes a checksum of the keys twice:
-    with the writer's settings `times`, and with neutral ones. The transaction keeps the neutral ones afterwards. With
-    `only_written`, it skips the rows that were loaded.
+    They get the writer's `times`, as in PostgreSQL. If it `skips_loaded` rows, only those that are written after a
+    savepoint get keys.
     """
-    connection = database.connection
-    pairs = [(stored.table, index) for stored in tables for index in stored.indexes if index.calls_routine]
-    if not pairs:
-        return
-    loader_id = connection.rows("CALL txstore_transaction_id(NULL)")[0][0] if only_written else "0"
-    after = f"WHERE xmin <> '{loader_id}'; {OWN_ROLE_SQL}"
-    checksums = "; ".join([f"{_key_checksum_sql(table, index)} {after}" for table, index in pairs])
-    neutral = f"{time_settings_sql(STORED_TIMES)}; SET LOCAL txstore.now = ''; SET LOCAL txstore.session = ''"
+    if not any(index.calls_routine for index in index_defs):
+        return ""
+    pairs = [(times.zone, STORED_TIMES.zone), (times.date_style, STORED_TIMES.date_style)]
+    pairs.append((times.interval_style, STORED_TIMES.interval_style))
+    listed = ", ".join([quote_literal(own or stored) for own, stored in pairs])
+    return f"CALL txstore_prepare_keys(ARRAY[{listed}], {skips_loaded})"
+
+
+def _with_writers_times(script: str) -> str:
+    """Encloses statements that fill PostgreSQL's own indexes, so that these compute like `prepare_keys_sql` says."""
+    return f"CALL txstore_use_writers_times(true); {script}; CALL txstore_use_writers_times(false)"
+
+
+@contextmanager
+def refusing_path_errors(index_defs: Iterable[TableDef]) -> Iterator[None]:
+    """Encloses the computing of keys for rows that PostgreSQL's own indexes have taken. Their routines now run as the
+    table's owner, and so must not get the writer's search path.
+    """
     try:
-        results = connection.run(f"{time_settings_sql(times)}; {checksums}; {neutral}; {checksums}")
+        yield
     except BadRequest as error:
-        message = f"an index whose function fails without the session ({error})"
+        if not error.info.sqlstate.startswith("42") or not any(index.calls_routine for index in index_defs):
+            raise
+        message = f"an index whose function fails without the writer's search path or role ({error})"
         raise NotSupported(f"{message}: give it a SET clause for the search path") from None
-    for (table, _), writers_result, neutral_result in zip(pairs, results, results[len(pairs) :], strict=False):
-        if writers_result.get_value(0, 0) != neutral_result.get_value(0, 0):
-            message = f"an index on {table.sql_name} whose function depends on the session, the clock or chance"
-            raise NotSupported(f"{message}: give it a SET clause for the time zone, or index a column instead")
-
-
-def _key_checksum_sql(table: TableDef, index: TableDef) -> str:
-    """Returns a query for a checksum of the index's computed keys in all rows. It hashes their binary form, which
-    depends on no setting.
-    """
-    computed = selected_items(table, [index])[1 + len(table.visible) :]  # these follow the ctid and the columns
-    keys = ", ".join(_computed_as_owner(table, ["ctid", *computed]))
-    checksum = f"pg_catalog.sum(pg_catalog.hashbyteaextended(pg_catalog.record_send(ROW({keys})), 0))"
-    return f"SELECT {checksum} FROM {table.sql_name}"
 
 
 @contextmanager
@@ -398,10 +392,18 @@ def select_all_sql(table: TableDef, index_defs: Sequence[TableDef], clauses: str
 
 @lru_cache(maxsize=MAX_CACHED_TABLES)
 def _select_from(table: TableDef, index_defs: tuple[TableDef, ...]) -> str:
-    items = selected_items(table, index_defs)
+    items = selected_items(table, ())
+    for index in index_defs:
+        items += map(_as_writer, _key_items(index)) if index.calls_routine else _key_items(index)
     if any(map(_may_run_code, index_defs)):
         items = _computed_as_owner(table, items)
     return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+
+
+def _as_writer(item: str) -> str:
+    """Returns an item that is computed as `prepare_keys_sql` says. A last cast to text keeps the stored styles."""
+    value = item.removesuffix("::text")
+    return f"txstore_end_key(CASE WHEN txstore_begin_key(xmin) THEN {value} END){item[len(value) :]}"
 
 
 def then_own_role(statement: str, index_defs: Sequence[TableDef]) -> str:
@@ -431,16 +433,19 @@ def selected_items(table: TableDef, index_defs: Sequence[TableDef]) -> list[str]
     """Returns the select list that `parse_rows` expects: the ctid, the visible columns, and then for each index its
     condition, if it has one, and its keys that are expressions.
     """
-    items = ["ctid", *(quote(table.columns[position].name) for position in table.visible)]
-    for index in map(indexes.detail_of, index_defs):
-        computed = [key.expression for key in index.keys if key.column < 0]
-        if index.condition:
-            items += [
-                f"({index.condition}) IS TRUE",
-                *(f"CASE WHEN {index.condition} THEN {expression} END" for expression in computed),
-            ]
-        else:
-            items += computed
+    columns = [quote(table.columns[position].name) for position in table.visible]
+    return ["ctid", *columns, *[item for index in index_defs for item in _key_items(index)]]
+
+
+def _key_items(index: TableDef) -> list[str]:
+    detail = indexes.detail_of(index)
+    computed = [key.expression for key in detail.keys if key.column < 0]
+    if not detail.condition:
+        return computed
+    items = [f"({detail.condition}) IS TRUE"]
+    for expression in computed:
+        value = expression.removesuffix("::text")
+        items.append(f"CASE WHEN {detail.condition} THEN {value} END{expression[len(value) :]}")
     return items
 
 

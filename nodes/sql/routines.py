@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import NamedTuple
 
 from nodes.graphs import closure
@@ -24,7 +24,7 @@ _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_pr
 # These functions take a type as an argument. So they may run the CHECK of any domain, and no dependency shows which.
 _CONVERTS_TO_ANY_TYPE = re.compile(r"\b((txstore_real_)?pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
 _NAME = re.compile(r'[\w"]')  # how an identifier begins
-_OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
+_RELATIONS = (EntryKind.TABLE, EntryKind.VIEW, EntryKind.INDEX, EntryKind.SEQUENCE)
 _NOT_VOLATILE = re.compile(r"^ (STABLE|IMMUTABLE)\b", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
@@ -54,12 +54,17 @@ def returns_trigger(script: str) -> bool:
     return "\n RETURNS trigger\n" in head_of(script)
 
 
-def unrecorded_names(script: str) -> set[str]:
-    """Returns the names in a routine's body and in its own search path.
+def inlined_names(entry: TableDef) -> set[str]:
+    """Returns the names in the quoted body of a function in SQL, which PostgreSQL may read to inline it.
 
-    PostgreSQL records no dependencies for these, so they neither follow a rename nor prevent a drop.
+    It records no dependencies for these, so they neither follow a rename nor prevent a drop.
     """
-    return set[str]().union(*map(identifiers_in, [*_bodies(script), *_OWN_PATH.findall(script)]))
+    return set[str]().union(*map(identifiers_in, _inlined_bodies(entry)))
+
+
+def _inlined_bodies(entry: TableDef) -> list[str]:
+    is_sql = entry.kind == EntryKind.FUNCTION and "\n LANGUAGE sql\n" in entry.script
+    return _bodies(entry.script) if is_sql else []
 
 
 class Call(NamedTuple):
@@ -161,34 +166,29 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
     )
 
 
-def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[TableDef]:
-    """Returns the routines whose results are stored: those that the indexes or generated columns among `callers` may
-    call, directly, through other routines, or through a domain.
+def inlined_by(entries: Catalog, callers: Iterable[TableDef]) -> list[TableDef]:
+    """Returns what PostgreSQL may look at when it simplifies the expressions of the indexes and generated columns among
+    the `callers`, as it does to load them. That includes whatever the inlined bodies of their functions name.
     """
+
+    def used_by(entry: TableDef) -> list[TableDef]:
+        names = inlined_names(entry)
+        named = [*entries.mentioned(names), *entries.implicit.values()] if names else []
+        return [used for used in entries.dependencies(entry) + named if used.kind not in _RELATIONS]
+
     called = []
     for entry in [caller for caller in callers if caller.kind in (EntryKind.INDEX, EntryKind.TABLE)]:
         generated = names_in(" ".join([column.default_sql for column in entry.columns if column.is_generated]))
-        needed = _called_by(entries, entry)
-        called += [used for used in needed if entry.kind == EntryKind.INDEX or used.short_name in generated]
-    return with_called(entries, called)
-
-
-def with_called(entries: Catalog, called: list[TableDef]) -> list[TableDef]:
-    """Returns the routines among these entries, and all that the entries may call."""
-    return [reached for reached in closure(called, partial(_called_by, entries)) if reached.kind in ROUTINES]
-
-
-def _called_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
-    used = [*entries.dependencies(entry), *named_by(entries, entry)]
-    return [needed for needed in used if needed.kind in (*ROUTINES, EntryKind.DOMAIN, EntryKind.TYPE)]
+        called += [used for used in used_by(entry) if entry.kind == EntryKind.INDEX or used.short_name in generated]
+    return closure(called, used_by)
 
 
 def unrecorded_relations(entries: Catalog, routine: TableDef) -> list[TableDef]:
-    """Returns the tables and views that a routine's body names, without PostgreSQL recording a dependency.
+    """Returns the tables and views that the body of a function in SQL names, without PostgreSQL recording a dependency.
 
     Only names with their schemas count, because the routine of an index runs without a search path.
     """
-    words = [name(token.text) for body in _bodies(routine.script) for token in tokenize(body)]
+    words = [name(token.text) for body in _inlined_bodies(routine) for token in tokenize(body)]
     paths = [words[position - 1 : position + 2] for position in range(1, len(words) - 1) if words[position] == "."]
     named = [entries.table(entries.namespace + name_in_catalog(EntryKind.TABLE, path[0], path[2])) for path in paths]
     return [

@@ -464,6 +464,14 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
         return any(name.endswith(")") and not name.endswith(_KIND_SUFFIXES) for name in self.depends_on)
 
     @property
+    def is_searched_by_pointer(self) -> bool:
+        """Returns whether this is an index whose entries are deleted by their rows' keys, although its own primary key
+        does not begin with these (nodes/sql/gather/indexes.py).
+        """
+        has_entries = self.kind == EntryKind.INDEX and len(self.primary_key) > 1
+        return has_entries and self.calls_routine and not self.is_inverted
+
+    @property
     def may_have_orphans(self) -> bool:
         """Returns whether this foreign key is NOT VALID, so that some children may lack their parent.
 

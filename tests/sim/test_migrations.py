@@ -161,7 +161,7 @@ VIEWS = (
         (DOMAINS, "ALTER DOMAIN d ADD CHECK (VALUE > 0)", "ALTER TABLE t ADD x e DEFAULT -1", "23514"),
         long(VIEWS, "CREATE OR REPLACE VIEW a AS TABLE d", "CREATE OR REPLACE VIEW c AS TABLE b", "0A000"),
         (CALLS, FUNCTION("f(a int)", "1"), "CREATE UNIQUE INDEX ON t (g(id))", "23505"),
-        long(CALLS, "CREATE UNIQUE INDEX ON t (g(id))", FUNCTION("f(a int)", "1"), "23505"),
+        long(CALLS, "CREATE UNIQUE INDEX ON t (g(id))", "DROP FUNCTION f", "0A000"),
         long(CALLS, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", "DROP FUNCTION f", "0A000"),
         long(HASHES, "CREATE INDEX ON t (h(id))", "DROP EXTENSION pgcrypto", "0A000"),
         long(CALLS, "CREATE VIEW v AS SELECT f(1)", FUNCTION("f(a int, b int DEFAULT 0)", "b"), "0A000"),

@@ -125,6 +125,10 @@ def is_refresh(sql: str) -> bool:
     return _first_tokens(sql, 1, skipping=";") == ["refresh"]
 
 
+def is_reindex(sql: str) -> bool:
+    return _first_tokens(sql, 1, skipping=";") == ["reindex"]
+
+
 def is_type_command(sql: str) -> bool:
     """Returns whether a text begins with a command about a type or a domain, such as ALTER TYPE."""
     return _first_tokens(sql, 2, skipping=";")[1:] in (["type"], ["domain"])

@@ -213,6 +213,8 @@ class EmbeddedDatabase:
             if self._loaded[name].kind not in (EntryKind.INDEX, EntryKind.FOREIGN_KEY, EntryKind.TRIGGER)
         ]
         script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
+        if any(loaded.kind in ROUTINES for loaded in drops):
+            script.append("CALL txstore_forget_inlined()")
         # The drops may take several transactions. Their digests (element 0 of the JSON) are cleared first, so that the
         # next worker finishes the job if this one is killed.
         if names:

@@ -26,7 +26,6 @@ from nodes.postgres import loader
 from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
 from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
@@ -75,7 +74,6 @@ from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import IndexedTable
 from nodes.sql.privileges import PUBLIC_DROPPED
 from nodes.sql.routines import names_in
 from nodes.sql.schema import (
@@ -216,11 +214,10 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         Without `with_keys`, it raises NeedsForeignKeys if the change turns out to concern foreign keys.
         """
         callers: list[TableDef] = []  # of the functions that the change overloads
-        storing: list[TableDef] = []  # the indexes and tables with results of the functions that it changes
+        inlining: list[TableDef] = []  # the indexes and tables that may inline what it changes
         while True:
-            affected = load_affected(database, identifiers, with_keys, callers, storing)
-            database.refuse_broken(storing)
-            _refuse_foreign_indexes(database, storing)
+            affected = load_affected(database, identifiers, with_keys, callers, inlining)
+            database.refuse_broken(inlining)
             unread_sequences = [
                 entry
                 for entry in affected
@@ -231,7 +228,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 return DdlPlan(nothing, [], unread_sequences=[without_ddl(entry) for entry in unread_sequences])
             names = {entry.name for entry in affected}
             try:
-                run = partial(self._dry_run, database, names, storing, init_sequences_sql(self.request, affected))
+                run = partial(self._dry_run, database, names, inlining, init_sequences_sql(self.request, affected))
                 # PostgreSQL evaluates the default of a new column even for an empty table.
                 may_evaluate = identifiers >= {"alter", "add", "default"} and not self.request.is_restore
                 dry_run = (
@@ -252,9 +249,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 new_callers = [entry for entry in overloads.callers(database.entries, dry_run) if entry not in callers]
                 callers += new_callers
                 if taken <= identifiers and all(entry.name in names for entry in new_callers):
-                    return self._plan_with_fill(database, dry_run, callers + storing)
+                    return self._plan_with_fill(database, dry_run, callers + inlining)
             except NeedsCallers as needed:
-                storing += needed.callers
+                inlining += needed.callers
                 continue
             finally:
                 database.roll_back()
@@ -292,7 +289,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         self,
         database: EmbeddedDatabase,
         names: set[str],
-        storing: list[TableDef],
+        inlining: list[TableDef],
         init_sql: str,
         replaces_time_input: bool,
     ) -> DryRun:
@@ -305,6 +302,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
         before = describe_before(database, ids)
         shard_by = dict[str, tuple[str, ...]]()
+        if inlining:
+            database.connection.run("CALL txstore_forget_inlined()")
         if prelude := public_schema.prelude_sql(database, self.request.statements, names):
             database.connection.run(prelude)
         is_restore = self.request.is_restore
@@ -330,7 +329,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             after = describe_after(database, objects, before)
         old_names = {obj.name for obj in before.values()}
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
-        examined = frozenset([entry.name for entry in storing])
+        examined = frozenset([entry.name for entry in inlining])
         if database.connection.is_watched and not is_restore:
             _refuse_code_in_loading(
                 database, [id for id, obj in after.items() if obj != before.get(id) or obj.name in examined]
@@ -377,18 +376,6 @@ def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None
     query = f"SELECT 1 FROM pg_index WHERE indexrelid = ANY('{{{','.join(ids)}}}')"
     if database.connection.rows(f"{query} AND txstore_has_domain_constant(indexprs)"):
         raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
-
-
-def _refuse_foreign_indexes(database: EmbeddedDatabase, callers: list[TableDef]) -> None:
-    """Raises NotSupported unless the role may rebuild the indexes among the `callers`. A rebuild blocks the table, and
-    shows all its rows to the changed function.
-    """
-    for index in [caller for caller in callers if caller.kind == EntryKind.INDEX]:
-        table = database.entries.by_name[index.depends_on[0]]
-        refuse_other_sessions([table], database.context)
-        if not database.roles.is_member(database.context.role_id, database.roles.effective(table.privileges).owner):
-            message = f'changing a function that the index "{index.short_name}" of another role uses'
-            raise NotSupported(f"{message}: ask a role that has the privileges of both owners")
 
 
 def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
@@ -557,8 +544,6 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 partial(self._fill_and_change, database, stored),
             )
             with loader.refusing_virtual_errors([table_pass.target]):
-                indexed = [IndexedTable(table_pass.target, table_pass.indexes)]
-                loader.refuse_unstable_keys(database, indexed, self.request.times, only_written=False)
                 (result,) = database.connection.run(loader.select_all_sql(table_pass.target, table_pass.indexes))
             states = read_sequences(database, table_pass.sequences) if table_pass.sequences else []
             self._refuse_older_sequences(database)
@@ -586,16 +571,15 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         """
         table_pass = self.table_pass
         connection = database.connection
-        unnamed = [database.entries.by_name[table_pass.source.name]] if table_pass.reindexes else []
-        affected = load_affected(database, identifiers_of(self.request), unnamed=unnamed)
+        affected = load_affected(database, identifiers_of(self.request))
         init_sql = init_sequences_sql(self.request, affected)
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
-        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}")
+        keys = loader.prepare_keys_sql(table_pass.indexes, self.request.times, skips_loaded=False)
+        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}; {keys}")
         existing_rules = self._existing_rules(database)
         if table_pass.names is None:
             script, data = loader.copy_in(table_pass.source, stored)
-            skipped = id_array([id for id, _ in self._rebuilt_indexes(database, table_pass.source)])
-            resuming = loader.resume_rules_sql(skipped=skipped)
+            resuming = loader.resume_rules_sql()
             try:
                 connection.run(f"{loader.suspend_rules_sql([table_pass.source])}; {script}; {resuming}", [data])
             except BadRequest, TooLarge:
@@ -614,17 +598,6 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             with _as_existing_rows():
                 connection.run("; ".join([times, suspending, settings, script]), [data])
         leave(database, self.request.times)
-        for _, name in self._rebuilt_indexes(database, table_pass.target):
-            connection.run(f"REINDEX INDEX {name}")
-
-    def _rebuilt_indexes(self, database: EmbeddedDatabase, table: TableDef) -> list[list[str]]:
-        """Returns the id and the name of each index that must check the page after the DDL. It must stay suspended
-        until then, because PostgreSQL would keep the former bodies of the functions that it has inlined.
-        """
-        if not self.table_pass.reindexes:
-            return []
-        computed = f"indrelid = {quote_literal(table.sql_name)}::regclass AND coalesce(indexprs, indpred) IS NOT NULL"
-        return database.connection.rows(f"SELECT indexrelid, indexrelid::regclass FROM pg_index WHERE {computed}")
 
     def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
         """Returns the statements and the data that load the rows after the DDL, as the client's role.
@@ -688,8 +661,14 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         changed = [new_rows] if table_pass.copies else []
         for at, index in enumerate(table_pass.indexes):
             added = [entry for of_row in entries if (entry := of_row[at]) is not None]
+            delta = TableDelta(index, added=added)
             # A concurrent writer may have added the entries already, so they are deleted first.
-            changed.append(TableDelta(index, [] if table_pass.copies or table_pass.is_private else added, added))
+            if not (table_pass.copies or table_pass.is_private):
+                if index.calls_routine:
+                    delta.removed_pointers = [rows.key_of(table_pass.target, row) for row in new_rows.added]
+                else:
+                    delta.removed = added
+            changed.append(delta)
         checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
         dependent_reads = [
             changes.with_same_keys(context, table_pass.target, delta) for delta in changed if _is_compared(delta.table)

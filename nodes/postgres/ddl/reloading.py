@@ -68,12 +68,12 @@ def refuse_unloadable(database: EmbeddedDatabase, dry_run: DryRun, callers: list
 @contextmanager
 def reading_printed_texts() -> Iterator[None]:
     """Encloses a step that has PostgreSQL read its own printed expressions before the trials begin. It turns an error
-    of syntax or of names (class 42, except for a missing privilege) into the refusal that a trial would give.
+    of syntax, of names or of constants, but not a missing privilege, into the refusal that a trial would give.
     """
     try:
         yield
     except BadRequest as error:
-        if not error.info.sqlstate.startswith("42") or error.info.sqlstate == "42501":
+        if not error.info.sqlstate.startswith(("22", "3F", "42")) or error.info.sqlstate == "42501":
             raise
         raise _unreadable("an index or a generated column", error) from None
 

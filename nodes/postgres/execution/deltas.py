@@ -6,6 +6,7 @@ from nodes.postgres import loader
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.plan import IndexedTable
+from nodes.sql.schema import TableDef
 
 
 def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
@@ -16,9 +17,14 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
     deltas = {table.id: TableDelta(table, [fetched.row for fetched in removed], [fetched.row for fetched in added])}
     if not stored.indexes:
         return deltas
-    groups = _without_kept_tokens(stored, removed, added)
+    groups = _without_kept_keys(stored, removed, added)
     old, new = ([fetched.entries(table, stored.indexes) for fetched in group] for group in groups)
     for at, index in enumerate(stored.indexes):
+        if index.calls_routine:
+            pointers = [rows.key_of(table, fetched.row) for fetched in _changed(table, index, removed, added)]
+            deltas[index.id] = TableDelta(index, [], [entry for of_row in new if (entry := of_row[at]) is not None])
+            deltas[index.id].removed_pointers = pointers
+            continue
         deleted, inserted = (
             [tuple(entry) for of_row in group if (entry := of_row[at]) is not None] for group in (old, new)
         )
@@ -41,23 +47,38 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
     return deltas
 
 
-def _without_kept_tokens(
+def _changed(
+    table: TableDef, index: TableDef, some: list[loader.FetchedRow], others: list[loader.FetchedRow]
+) -> list[loader.FetchedRow]:
+    """Returns those of `some` rows from which all `others` differ in their key, or in a column that the index uses."""
+    positions = [*table.primary_key, *indexes.detail_of(index).columns]
+
+    def indexed(fetched: loader.FetchedRow) -> str:
+        return repr([fetched.row[position] for position in positions])
+
+    kept = set(map(indexed, others))
+    return [fetched for fetched in some if indexed(fetched) not in kept]
+
+
+def _without_kept_keys(
     stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]
 ) -> list[list[loader.FetchedRow]]:
-    """Returns both lists of rows, without their keys in the inverted indexes in which these stay the same. So nobody
-    has to compute their tokens.
+    """Returns both lists of rows, without the keys that need no entry.
+
+    In an index that calls a routine, a row keeps its entry while the indexed columns stay the same, whatever that
+    routine returns by now. The same rule spares an inverted index the computing of tokens.
     """
     groups = [removed, added]
-    for at in [at for at, index in enumerate(stored.indexes) if index.is_inverted and removed and added]:
-        indexed = [[(rows.key_of(stored.table, row.row), *(row.keys[at] or ())) for row in group] for group in groups]
-        kept = set(indexed[0]).intersection(indexed[1])
-        groups = [
-            [
-                fetched._replace(keys=[*fetched.keys[:at], None, *fetched.keys[at + 1 :]])
-                if values in kept
-                else fetched
-                for fetched, values in zip(*side, strict=True)
+    for at, index in enumerate(stored.indexes):
+        if removed and (index.calls_routine or index.is_inverted):
+            old = [] if index.calls_routine else _changed(stored.table, index, removed, added)
+            needed = {id(fetched.row) for fetched in [*old, *_changed(stored.table, index, added, removed)]}
+            groups = [
+                [fetched if id(fetched.row) in needed else _without_keys(fetched, at) for fetched in group]
+                for group in groups
             ]
-            for side in zip(groups, indexed, strict=True)
-        ]
     return groups
+
+
+def _without_keys(fetched: loader.FetchedRow, at: int) -> loader.FetchedRow:
+    return fetched._replace(keys=[*fetched.keys[:at], None, *fetched.keys[at + 1 :]])

@@ -252,7 +252,9 @@ def _split(delta: TableDelta) -> tuple[TableDelta, TableDelta]:
     because a later batch may still have to delete these keys.
     """
     table = delta.table
-    first = TableDelta(delta.table, delta.removed, updated_keys=delta.updated_keys)
+    first = TableDelta(
+        delta.table, delta.removed, updated_keys=delta.updated_keys, removed_pointers=delta.removed_pointers
+    )
     last = TableDelta(delta.table)
     freed = {rows.key_of(table, row) for row in delta.removed}
     for row in delta.added:

@@ -157,10 +157,10 @@ def _has_stable_texts(table: TableDef) -> bool:
 
 
 def _with_keys(database: EmbeddedDatabase, gathered: GatherStatement, stored_rows: list[Row]) -> list[FetchedRow]:
-    """Works like `ScratchTable.with_keys`, but does not even load the table's definition unless that is needed."""
+    """Works like `ScratchTable.with_keys` for removed rows, but loads the table's definition only if that is needed."""
     index_defs = gathered.plan.tables[0].indexes
     if stored_rows and any(map(is_computed, index_defs)):
-        return ScratchTable(database, gathered).with_keys(stored_rows)
+        return ScratchTable(database, gathered).with_keys(stored_rows, are_removed=True)
     return with_plain_keys(stored_rows, index_defs)
 
 

@@ -131,12 +131,18 @@ class ScratchTable:
         database.load(loader.named_in(database.entries, self.table, coming))
         return database.connection.rows(query.format(oid=f"{quote_literal(relation.sql_name)}::regclass::oid"))
 
-    def with_keys(self, some_rows: list[Row]) -> list[FetchedRow]:
-        """Returns the rows in their order, with their keys in all indexes."""
+    def with_keys(self, some_rows: list[Row], are_removed: bool = False) -> list[FetchedRow]:
+        """Returns the rows in their order, with their keys in all indexes. If they `are_removed`, no routine computes
+        any, because `as_changes` does not need these.
+        """
         index_defs = self._stored.indexes
         if not some_rows or not any(map(is_computed, index_defs)):
             return with_plain_keys(some_rows, index_defs)
         with self.opened(some_rows):
+            if are_removed and (
+                skipping := loader.prepare_keys_sql(index_defs, loader.STORED_TIMES, skips_loaded=True)
+            ):
+                self._database.connection.run(skipping)
             return list(self.add(some_rows, index_defs).values())
 
     def inserted(self, new_rows: list[Row], positions: list[int], index_defs: Sequence[TableDef]) -> list[FetchedRow]:
@@ -593,7 +599,9 @@ class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
         stored = plan.tables[0]
         scratch = ScratchTable(database, self.gathered)
         all_changes = changes_of(stored.table, parameter_of(self.gathered))
-        removed = scratch.with_keys([change.after for change in all_changes if change.after is not None])
+        removed = scratch.with_keys(
+            [change.after for change in all_changes if change.after is not None], are_removed=True
+        )
         added = scratch.with_keys([change.before for change in all_changes if change.before is not None])
         deltas = as_changes(stored, removed, added)
         deltas[stored.table.id].updated_keys = {change.key for change in all_changes if change.is_update}

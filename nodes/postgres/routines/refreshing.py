@@ -36,12 +36,13 @@ def compare_refreshed(
     """
     view = stored.table
     places: dict[tuple[bytes | None, ...], list[bytes | None]] = {}
+    width = len(view.visible)  # the keys of indexes follow
     for ctid, *values in cells(before):
-        places.setdefault(tuple(values), []).append(ctid)
+        places.setdefault(tuple(values[:width]), []).append(ctid)
     kept_before = set[bytes | None]()
     kept_after = set[bytes | None]()
     for ctid, *values in cells(after):
-        if equal := places.get(tuple(values)):
+        if equal := places.get(tuple(values[:width])):
             kept_before.add(equal.pop())
             kept_after.add(ctid)
     removed = loader.parse_rows(before, view, stored.indexes, kept_before)

@@ -176,7 +176,12 @@ class CodeRun(Evaluation):
         return deferred, immediate
 
     def _begin_sql(self) -> str:
-        return "; ".join([super()._begin_sql(), *self._added_checks])
+        keys = loader.prepare_keys_sql(self._indexes, self._plan.times, skips_loaded=True)
+        return "; ".join([super()._begin_sql(), *self._added_checks, keys])
+
+    @property
+    def _indexes(self) -> list[TableDef]:
+        return [index for stored in self._written for index in stored.indexes]
 
     def _session_sql(self) -> str:
         """Also queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
@@ -385,8 +390,8 @@ class CodeRun(Evaluation):
         if self._cannot_count():
             self._outcome.lacks_changes = True
             return
-        loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
-        super()._add_changes(outcome, before)
+        with loader.refusing_path_errors(self._indexes):
+            super()._add_changes(outcome, before)
 
     def _compare(
         self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, key_prefix: bytes

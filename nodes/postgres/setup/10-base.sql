@@ -597,6 +597,9 @@ DECLARE script text := pg_get_indexdef(index.indexrelid); condition text := pg_g
             CASE WHEN index.indnullsnotdistinct THEN 'NOT' END, 'WHERE ' || condition);
     EXCEPTION WHEN program_limit_exceeded THEN
         IF resolves_conflicts THEN RAISE; END IF;
+    WHEN OTHERS THEN  -- its function has changed since; the engine compares numbers, texts, times, booleans and enums
+        IF resolves_conflicts OR EXISTS (SELECT FROM pg_attribute JOIN pg_type AS t ON t.oid = atttypid
+            WHERE attrelid = index.indexrelid AND typcategory NOT IN ('N', 'S', 'D', 'B', 'E')) THEN RAISE; END IF;
     END; END IF;
 END $$;
 
@@ -830,7 +833,8 @@ ELSIF kind = 'index' THEN RETURN (
             WHEN txstore_has_domain_constant(concat(indexprs, indpred))
                 THEN 'a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)'
             ELSE '' END,
-        'is_exclusion', indisexclusion,
+        'is_exclusion', indisexclusion, 'file', CASE WHEN concat(indexprs, indpred) ~ ':funcid \d{5}'
+            THEN (SELECT relfilenode::int8 FROM pg_class WHERE oid = id) ELSE 0 END,
         'is_unique', indisunique OR indisexclusion, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
         'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
         'condition', coalesce(pg_get_expr(indpred, indrelid), ''),

@@ -150,10 +150,6 @@ CREATE PROCEDURE pg_catalog.txstore_toggle_all_generated(tables regclass[]) LANG
     END LOOP;
 END $$;
 
--- The rows that we load have this xmin. Code runs after a savepoint, so its rows have another one.
-CREATE PROCEDURE pg_catalog.txstore_transaction_id(OUT id xid) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN id := pg_current_xact_id()::xid; END $$;
-
 -- Lists the sequences that the transaction has used. No exception releases their locks.
 CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN

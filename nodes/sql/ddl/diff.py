@@ -25,10 +25,9 @@ from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
 from nodes.sql.schema import ConstraintTiming, EntryKind, OnCommit, SequenceState
 from nodes.sql.values import types
-from nodes.sql.values.engine_literals import literal
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
-from txstore.protocol.classifier import is_refresh, is_truncate
+from txstore.protocol.classifier import is_refresh, is_reindex, is_truncate
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
@@ -37,7 +36,7 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
-# `_changed_routines` ignores changes of these kinds, which the function of an index cannot rely on.
+# A function that an index inlines cannot rely on objects of these kinds.
 NEVER_COMPUTED_WITH = (
     EntryKind.TABLE,
     EntryKind.VIEW,
@@ -47,10 +46,6 @@ NEVER_COMPUTED_WITH = (
     EntryKind.TRIGGER,
     EntryKind.STATISTICS,
 )
-# With these, a function that claims to be IMMUTABLE depends on something that its body does not name.
-_READS_LABELS = {"enum_first", "enum_last", "enum_range"}
-_READS_FIELD_NAMES = {"to_json", "to_jsonb", "row_to_json", "array_to_json", "hstore"}
-_READS_ROLE = {"current_user", "current_role", "getpgusername", "pg_has_role"}
 _WHOLE_ROW = " :varattno 0 "  # in a printed tree, the column with the number 0 is the whole row
 
 MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
@@ -70,8 +65,8 @@ class NeedsForeignKeys(Exception):
 
 
 class NeedsCallers(Exception):
-    """Reports that the dry run must be repeated with these indexes and tables, because they store the results of a
-    function that the change affects.
+    """Reports that the dry run must be repeated with these indexes and tables, because their definitions may
+    inline a function that the change affects.
     """
 
     def __init__(self, callers: list[schema.TableDef]) -> None:
@@ -101,7 +96,7 @@ class SchemaDiff:
     `DdlRequest`. `unloaded` has the entries that are dropped too, although the embedded database did not have them.
 
     `copied` lists the tables that have to be copied. `relabelled` has those that use an enum with a renamed label, and
-    `constrained` those that use a domain with a new constraint. The keys in an index of the `reindexed` ones change.
+    `constrained` those that use a domain with a new constraint.
     """
 
     def __init__(
@@ -129,106 +124,69 @@ class SchemaDiff:
         self.constrained = self._users(lambda old, new: not set(old.constraints).issuperset(new.constraints))
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements) or all(map(is_refresh, self.statements))
+        self._reindexes = any(map(is_reindex, self.statements))
         _refuse_same_names(entries, self._described, self.after)
         _refuse_mixed_lifetimes(self.before, self.after)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
-        self.reindexed: set[str] = set()
-        self._map_entries()
-        self.reindexed = self._with_other_keys(examined) | self._with_other_owner()
-        if self.reindexed:
-            self._map_entries()
+        self._mapped = {id: self._table(id) for id in self.of_kind(EntryKind.TABLE)}
+        self.new = {id: self._entry(id, obj) for id, obj in self.after.items()}
+        self._require_callers(examined)
         for id in [id for id, old_entry in self.old.items() if old_entry.kind == EntryKind.TABLE]:
             self._require_foreign_keys(id)
 
-    def _map_entries(self) -> None:
-        """Makes the `new` entries."""
-        self.copied = []
-        self._mapped = {id: self._table(id) for id in self.of_kind(EntryKind.TABLE)}
-        self.new = {id: self._entry(id, obj) for id, obj in self.after.items()}
-
-    def _with_other_owner(self) -> set[str]:
-        """Returns the tables that get a new owner, and have an index whose function depends on the role. The keys of an
-        index are computed as the owner of its table.
+    def _require_callers(self, examined: frozenset[str]) -> None:
+        """Raises NeedsCallers unless the dry run has `examined` each index and table whose definition may inline a
+        changed object, and so may not load any more. Raises NotSupported if one needs a table that it does not record.
         """
-        return {
-            id
-            for id in ([] if self._is_restore else self.of_kind(EntryKind.TABLE))
-            if id in self.old and self.before[id].privileges.owner != self.after[id].privileges.owner
-            for routine in routines.with_stored_results(self._entries, self._entries.indexes(self.old[id]))
-            if _READS_ROLE & routines.names_in(routine.script)
-        }
-
-    def _with_other_keys(self, examined: frozenset[str]) -> set[str]:
-        """Returns the tables that have an index whose function may give other results after the change.
-
-        Raises NeedsCallers unless the dry run has `examined` all existing indexes and tables with such a function.
-        """
-        remaining, changed = self._changed_routines()
-        callers = [
-            entry
-            for entry in (remaining.by_name.values() if changed else ())
-            if any(routine.name in changed for routine in routines.with_stored_results(remaining, [entry]))
-        ]
+        entries = self._entries
+        if not entries.has_code and not any(obj.body for obj in self.after.values()):
+            return
+        changed = self._changed_for_inlining()
+        defined = [] if self._is_restore else [entry for entry in self.new.values() if entry.name in self._altered]
+        if not changed and not any(entry.calls_routine for entry in defined):
+            return
+        replaced = {entry.name for entry in self.old.values()}
+        kept = [entry for entry in entries.by_name.values() if entry.name not in replaced]
+        remaining = Catalog(0, [*kept, *self.new.values()])
+        remaining.database = entries.database
+        former = {self.new[id].name: entry for id, entry in self.old.items() if id in self.new}
+        existing = [entry for entry in [*kept, *former.values()] if entry.calls_routine and entry.script]
+        new_names = {entry.name: name for name, entry in former.items()}
+        callers = []
+        for old in existing if changed else ():
+            new = remaining.by_name[new_names.get(old.name, old.name)]
+            inlined = routines.inlined_by(entries, [old]) + routines.inlined_by(remaining, [new])
+            if not changed.isdisjoint([entry.name for entry in inlined]):
+                callers.append(old)
+                defined.append(new)
         for caller in callers:
             if caller.job_id:
                 raise NotSupported("changing a function while an index that calls it is being built: try later")
             if self._is_restore:
                 raise NotSupported(f"changing a function that {caller.sql_name} uses: drop that first")
-        ids = {entry.name: id for id, entry in self.new.items()}
-        existing = [self.old.get(ids[caller.name]) if caller.name in ids else caller for caller in callers]
-        if missing := [caller for caller in existing if caller is not None and caller.name not in examined]:
+        if missing := [caller for caller in callers if caller.name not in examined]:
             raise NeedsCallers(missing)
-        tables = {self.owner(ids[caller.name]) for caller in callers if caller.kind == EntryKind.INDEX}
-        return tables & self.old.keys()
-
-    def _changed_routines(self) -> tuple[Catalog, set[str]]:
-        """Returns the catalog as it will be, and the names of the routines with stored results that may give other
-        results after the change. Raises NotSupported if such a routine would fail, or could not be loaded.
-        """
-        entries = self._entries
-        routine_names = {obj.name for obj in self.after.values() if obj.body}
-        if not entries.has_code and not routine_names:
-            return entries, set()
-        # Three things matter: tables and indexes that get a call, objects that a function may use, and new functions
-        # that may take over a call.
-        altered = [entry for entry in self.new.values() if entry.name in self._altered and not self._is_restore]
-        callers = [
-            entry
-            for entry in altered
-            if entry.kind in (EntryKind.INDEX, EntryKind.TABLE) and routine_names & set(entry.depends_on)
-        ]
-        pairs = [(self.before.get(id), self.after.get(id)) for id in self.before | self.after]
-        changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in NEVER_COMPUTED_WITH]
-        added = [new for old, new in pairs if new and new.body and (old is None or old.name != new.name)]
-        old_routine_names = {obj.short_name for obj in self.before.values() if obj.body}
-        overloads = (
-            [] if self._is_restore else [obj for obj in added if obj.overloads or obj.short_name in old_routine_names]
-        )
-        if not changed and not overloads and not callers:
-            return entries, set()
-        replaced = {entry.name for entry in self.old.values()}
-        remaining = Catalog(
-            0, [*[entry for entry in entries.by_name.values() if entry.name not in replaced], *self.new.values()]
-        )
-        remaining.database = entries.database
-        with_other_results = set[str]()
-        for routine in routines.with_stored_results(remaining, remaining.by_name.values()):
-            names = routines.unrecorded_names(routine.script)
-            named = {entry.name for catalog in (entries, remaining) for entry in catalog.mentioned(names)}
-            for old, new in changed:
-                if _breaks(routine, names, old.name in named, old, new):
-                    message = f"changing {old.sql_name} while an index or a generated column uses {routine.sql_name}"
-                    raise NotSupported(f"{message}, whose body needs it: change that body first")
-            is_overloaded = any(obj.name in named for obj in overloads)
-            if is_overloaded or any(new and _changes_results(routine, old, new) for old, new in changed):
-                with_other_results.add(routine.name)
-        redefined = [remaining.by_name[name] for name in sorted(with_other_results)]
-        for routine in routines.with_stored_results(remaining, callers) + routines.with_called(remaining, redefined):
+        for routine in routines.inlined_by(remaining, defined):
             for relation in routines.unrecorded_relations(remaining, routine):
                 message = f"an index or a generated column with {routine.sql_name}, whose body names"
                 raise NotSupported(f"{message} the {relation.kind} {relation.sql_name}")
-        return remaining, with_other_results
+
+    def _changed_for_inlining(self) -> set[str]:
+        """Returns the old and the new names of the changed objects that the body of a function may use.
+
+        A restore brings back objects that have fitted together, so only what it takes away counts.
+        """
+        names = set[str]()
+        for id in self.before | self.after:
+            versions = [obj for obj in (self.before.get(id), self.after.get(id)) if obj is not None]
+            meanings = {
+                (obj.name, obj.body if self._is_restore else (obj.script, *obj.constraints)) for obj in versions
+            }
+            is_added = id not in self.before and not self._is_restore
+            if versions[0].kind not in NEVER_COMPUTED_WITH and (is_added or id not in self.after or len(meanings) > 1):
+                names.update([obj.name for obj in versions])
+        return names
 
     def of_kind(self, kind: EntryKind, table: str = "") -> list[str]:
         """Returns the ids of the objects of this kind after the change. With `table`, only those whose `owner` has that
@@ -261,9 +219,12 @@ class SchemaDiff:
 
         PostgreSQL makes indexes and foreign keys again when a type changes, so they may have had another id. An index
         that becomes deferrable counts as new, because its entries have another form. So does one that is made again,
-        and that an earlier version has kept without entries.
+        and that an earlier version has kept without entries. So does one that calls a routine after a REINDEX.
         """
         obj = self.after[id]
+        is_rebuilt = self._reindexes and id in self.old and obj.filenode != self.before[id].filenode
+        if is_rebuilt and obj.keys and self.old[id].calls_routine:
+            return None
         if id in self.before and obj.keys and self.before[id].timing == ConstraintTiming.IMMEDIATE != obj.timing:
             return None
         if id in self.before or not obj.tables:
@@ -289,7 +250,7 @@ class SchemaDiff:
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
         parts = [obj for objects in (before, after) for id, obj in objects.items() if id in ids]
         ids |= {str(table) for part in parts for table in part.tables}
-        ids |= self.relabelled | self.reindexed | self._users(_changes_plans)
+        ids |= self.relabelled | self._users(_changes_plans)
         # If a table is copied, the columns of its foreign keys may get other positions.
         copied_ids = {id for id, entry in self.new.items() if not entry.id}
         ids |= {id for id, obj in after.items() if copied_ids.intersection(map(str, obj.tables))}
@@ -428,7 +389,6 @@ class SchemaDiff:
         if (
             self.before[id].filenode != self.after[id].filenode
             or id in self.relabelled
-            or id in self.reindexed  # other writers could not maintain the old keys and the new ones
             or self._changes_indexed_row(id)
             or [previous.positions.get(number) for number in key] != old_key
         ):
@@ -525,35 +485,6 @@ class SchemaDiff:
             obj, schema.SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
         )
         return replace(entry, columns=old.columns if old else sequences.COLUMNS)
-
-
-def _breaks(routine: schema.TableDef, names: set[str], is_named: bool, old: PgObject, new: PgObject | None) -> bool:
-    """Returns whether a routine may fail, because an object changes from `old` to `new` (None: it is dropped).
-
-    `names` are those in the routine's body, and the object `is_named` if they may mean it.
-    """
-    if new is None or new.name != old.name:
-        return is_named or not names.isdisjoint(old.members)
-    # PostgreSQL cannot list a new label before its commit.
-    if old.labels != new.labels and _READS_LABELS & routines.names_in(routine.script):
-        return True
-    if any(literal(label) in routine.script for _, label in old.labels.items() - new.labels.items()):
-        return True
-    return not names.isdisjoint(_lost_fields(old, new))
-
-
-def _changes_results(routine: schema.TableDef, old: PgObject, new: PgObject) -> bool:
-    """Returns whether a routine may give other results because an object changes from `old` to `new`."""
-    if new.name == routine.name and new.body != old.body:
-        return True
-    return bool(_lost_fields(old, new) and _READS_FIELD_NAMES & routines.names_in(routine.script))
-
-
-def _lost_fields(old: PgObject, new: PgObject) -> frozenset[str]:
-    """Returns the former names of a composite type's renamed fields."""
-    if old.kind != EntryKind.TYPE or old.labels or old.name != new.name:
-        return frozenset()
-    return routines.names_in(old.script.partition(";")[0]) - routines.names_in(new.script.partition(";")[0])
 
 
 def _renames_label(old: PgObject, new: PgObject) -> bool:

@@ -145,7 +145,7 @@ class PgObject(msgspec.Struct):
     dependency_names: list[str] = []
     timing: ConstraintTiming = ConstraintTiming.IMMEDIATE
     privileges: Privileges = NO_GRANTS
-    # For tables. A rewrite gives a table another `filenode`.
+    # For tables. A rewrite gives a table another `filenode`, and so does REINDEX to an index that may call a routine.
     filenode: int = msgspec.field(default=0, name="file")
     columns: list[PgColumn] = []
     checks: list[PgCheck] = []

@@ -6,14 +6,13 @@ the embedded database, as in diff.py.
 
 | what changes | the pass | writers meanwhile |
 |---|---|---|
-| a new index | adds its entries, each page in a transaction of its own | continue, and maintain the index |
+| a new index, or REINDEX of one that calls a routine | adds its entries, page by page | continue, and maintain it |
 | a new index without entries, such as GiST | checks that it could hold the rows | continue, and are checked too |
 | VALIDATE CONSTRAINT of a CHECK or a foreign key | checks the rows | continue, and are checked anyway |
 | a new CHECK, NOT NULL or foreign key, unless it is NOT VALID | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
 | a new constraint of a domain | checks the rows of its tables | wait |
 | a renamed label of an enum | copies the rows of its tables | wait |
-| a function that an index uses | copies the rows of that table, and computes their keys again | wait |
 | a new unique index that is deferrable or has hashed keys, or an EXCLUDE | copies and compares the rows | wait |
 """
 
@@ -72,7 +71,6 @@ class TablePass(msgspec.Struct, array_like=True):
     is_online: bool = False  # writers continue
     is_private: bool = False  # no other transaction sees its indexes
     validates: bool = False  # it checks a constraint that was NOT VALID
-    reindexes: bool = False  # the functions of existing indexes give other results
 
 
 class PassPlanner:
@@ -133,7 +131,6 @@ class PassPlanner:
         if passes:
             passes[-1].checks = [self._check(key_id, target) for key_id in unchecked_keys + validated]
             passes[-1].validates = validates
-            passes[-1].reindexes = id in diff.reindexed
         return passes
 
     def _converts(self, id: str) -> bool:

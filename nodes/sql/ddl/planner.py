@@ -235,7 +235,7 @@ def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence
     """Returns the locks on words whose meaning must stay, although no dependency says so (routines.py).
 
     A change has S on the name of each function that it calls, which an overload could take over, and on each word
-    in the routines whose results it stores. A change of what such a word may mean has IX. So each of the two sees the
+    in the routines that they inline. A change of what such a word may mean has IX. So each of the two sees the
     other and may refuse it, while changes of the same kind do not wait for each other.
     """
     replaced = [catalog.by_id[id] for id in (*dropped, *[entry.id for entry in defined]) if id in catalog.by_id]
@@ -243,8 +243,8 @@ def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence
     new = [entry for entry in defined if namespace_of(entry.name) == catalog.namespace]
     old = [entry for entry in replaced if namespace_of(entry.name) == catalog.namespace]
     used = {call.name for entry in new for call in routines.calls_in(entry.script)}
-    for routine in routines.with_stored_results(catalog, new):
-        used |= routines.unrecorded_names(routine.script)
+    for needed in routines.inlined_by(catalog, new):
+        used |= routines.inlined_names(needed)
     changed = {entry.short_name for entry in new + old if entry.kind not in (*NEVER_COMPUTED_WITH, *SHARED_KINDS)}
     return [
         Lock(CATALOG_TABLE, keys.encode([TEXT], [f"{catalog.namespace}{word} (word)"]), mode)
@@ -562,7 +562,7 @@ def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
     old = diff.old[table]
     using = diff.after[id].using
     script = f"CREATE INDEX ON {old.sql_name} {using}" if detail and using else ""
-    depends_on = (old.name, *entry.depends_on[1:]) if script else (old.name,)
+    depends_on = (old.name, *entry.depends_on[1:]) if script or entry.is_searched_by_pointer else (old.name,)
     return replace(
         entry, name=name, short_name=name, script=script, depends_on=depends_on, detail=detail, job_id=request.job_id
     )

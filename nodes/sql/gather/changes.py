@@ -42,6 +42,7 @@ class TableDelta:
     """Lists the rows that were removed from a table or an index, and those that were added.
 
     The rows with the `updated_keys` stay: such a key's added row overwrites the stored one, and nothing is deleted.
+    An index that calls a routine has no `removed` entries, but their `removed_pointers` (indexes.py).
     """
 
     table: TableDef
@@ -49,6 +50,7 @@ class TableDelta:
     added: list[Row] = field(default_factory=list)
     may_exist: bool = False  # ON CONFLICT may find these keys taken, so it locks NX, which does not wait for KS
     updated_keys: set[tuple[Any, ...]] = field(default_factory=set)
+    removed_pointers: list[tuple[Any, ...]] = field(default_factory=list)
 
     def by_operation(self) -> tuple[list[Row], list[Row], list[Row]]:
         """Returns the rows to delete, to update and to insert."""
@@ -102,10 +104,10 @@ class TableWriter:
         self._locator = KeyLocator(table, table.primary_key, len(table.primary_key))
         self._tables = [(table.id, table.version)]
         self._insert = insert_head(table) + placeholders(len(table.columns), 1, 0)
-        # An index entry with a row's keys may point to another row: while a unique index is still being built, or if a
-        # function of the index is not really IMMUTABLE. So a deletion then compares all columns, and not only the key.
-        may_be_of_other_row = table.job_id or (table.is_stored_index and table.calls_routine)
-        self._identity = list(range(len(table.columns)) if may_be_of_other_row else table.primary_key)
+        # An index entry with a row's keys may point to another row while a unique index is still being built. So a
+        # deletion then compares all columns, and not only the key.
+        self._identity = list(range(len(table.columns)) if table.job_id else table.primary_key)
+        self._locks_pointers = table.is_searched_by_pointer
         head = f"DELETE FROM {table.physical}"
         self._delete = (
             f"{head} WHERE {reads.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
@@ -135,6 +137,8 @@ class TableWriter:
                 pieces.append(piece)
             fragment = piece.fragment
             key = path.pop()
+            if self._locks_pointers:
+                path.append(indexes.pointer_lock(self.table, indexes.row_key(self.table, row)))
             for prefix in path:
                 if prefix not in piece.prefixes:
                     piece.prefixes.add(prefix)
@@ -145,6 +149,38 @@ class TableWriter:
             )
             piece.size += size
         return pieces
+
+    def pointer_deletions(self, context: ReadContext, pointers: list[tuple[Any, ...]]) -> list[Piece]:
+        """Returns the pieces that delete the index's entries for the rows with these keys, which must be locked.
+
+        Only the shard of an inverted index's entry is known. Any other may be on any shard, which may not have applied
+        the commit that has inserted it. So a first fragment waits for the `pointer_lock` of that transaction.
+        """
+        head = f"DELETE FROM {self.table.physical}"
+        sql = f"{head} WHERE {reads.one_of([column.sql for column in indexes.pointer_columns(self.table)], 1, 0)}"
+        intention = Lock(self.table.id, b"", LockMode.IX)
+        pieces = []
+        for shard, (of_shard, paths) in self._places(pointers, context.shards).items():
+            for at in range(0, len(of_shard), FRAGMENT_ROWS):
+                locks = [
+                    lock
+                    for path in paths[at : at + FRAGMENT_ROWS]
+                    for lock in self._locator.locks(intention, path, LockMode.IX, LockMode.X)
+                ]
+                waiting = Fragment(context.statement, "", [], self._tables, locks, False, point=True)
+                deletion = Fragment(context.statement, sql, [], self._tables, [intention], True, is_narrow=True)
+                deletion.condition = len(head), len(sql)
+                deletion.batch = [list(pointer) for pointer in of_shard[at : at + FRAGMENT_ROWS]]
+                pieces += [Piece(shard, waiting), Piece(shard, deletion)]
+        return pieces
+
+    def _places(self, pointers: list[Any], shards: ShardMap) -> dict[int, tuple[list[Any], list[list[bytes]]]]:
+        """Works like `KeyLocator.group` for the pointers of index entries."""
+        index = self.table
+        if index.is_inverted:
+            pointer = index.primary_key[:-1]
+            return KeyLocator(index, pointer, len(pointer)).group(pointers, shards)
+        return dict.fromkeys(shards.live, (pointers, [[indexes.pointer_lock(index, pointer)] for pointer in pointers]))
 
     def _fragment(self, statement: int, operation: Operation, mode: LockMode) -> Fragment:
         locks = [Lock(self.table.id, b"", LockMode.IX)]
@@ -182,6 +218,8 @@ def steps(
         deleted, updated, inserted = delta.by_operation()
         if deleted:
             deletions += writer.pieces(context, deleted, Operation.DELETE, mode)
+        if delta.removed_pointers:
+            deletions += writer.pointer_deletions(context, delta.removed_pointers)
         if updated:
             updates += writer.pieces(context, updated, Operation.UPDATE, mode)
         added = writer.pieces(context, inserted, Operation.INSERT, mode)

@@ -16,12 +16,16 @@ An *inverted* index (GIN) also has one entry for each row, but that is on the sh
 
 Its primary key is (p0 … pm, digest), so an entry never changes. Each replica derives its postings from the entries
 (nodes/storage/sqlite/postings.py).
+
+A user's routine may give other results later, so the keys that it has computed are never computed again. The entry is
+deleted by its *pointer* (p0 … pm) instead, which each shard can search (changes.py, nodes/storage/sqlite/layout.py).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from hashlib import blake2b
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -35,6 +39,7 @@ from txstore.protocol.requests import Value
 # Each key begins with one of these bytes, so that NULL sorts after all values.
 VALUE = b"\1"
 NULL = b"\2"
+POINTER = b"\3"  # no entry has this one; see `pointer_lock`
 DIGEST_BYTES = 12
 
 
@@ -123,4 +128,18 @@ def is_unique(index: IndexDef, parts: Sequence[bytes]) -> bool:
 
 def row_key(index: TableDef, index_entry: Row) -> tuple[Value, ...]:
     """Returns the primary key of the row to which an entry of the index points."""
-    return tuple(index_entry[:-2] if index.is_inverted else index_entry[len(index.primary_key) :])
+    return tuple(_pointer_in(index, index_entry))
+
+
+def pointer_columns(index: TableDef) -> list[ColumnDef]:
+    return _pointer_in(index, list(index.columns))
+
+
+def _pointer_in(index: TableDef, items: list[Any]) -> list[Any]:
+    return items[:-2] if index.is_inverted else items[len(index.primary_key) :]
+
+
+def pointer_lock(index: TableDef, pointer: Sequence[Value]) -> bytes:
+    """Returns the key prefix that stands for a row's entry in the locks of a shard, whatever its keys are."""
+    encoded = keys.encode([column.type for column in pointer_columns(index)], pointer)
+    return keys.encode([BYTEA], [POINTER + encoded])

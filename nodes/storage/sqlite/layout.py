@@ -25,6 +25,7 @@ from typing import Any
 
 import msgspec
 
+from nodes.sql.gather.indexes import pointer_columns
 from nodes.sql.schema import BOOLEAN, BYTEA, DOUBLE, INT, ColumnDef, EntryKind, TableDef
 from nodes.sql.sizes import bytes_sql
 from nodes.sql.values.engine_literals import literal
@@ -86,6 +87,8 @@ class Layout:
             self.create_indexes.append(f"{ts_index} WHERE {COMMITTED}")
         elif table.is_inverted:  # a search finds the entries of its own transaction in this way
             self.create_indexes.append(ts_index)
+        elif table.is_searched_by_pointer:
+            self.create_indexes.append(pointer_index_sql(table))
         self.postings = Postings(table) if table.is_inverted else None
         self._build_statements()
 
@@ -221,6 +224,12 @@ class Layout:
 
     def _key_names(self) -> str:
         return ", ".join(self.table.columns[position].sql for position in self.table.primary_key)
+
+
+def pointer_index_sql(index: TableDef) -> str:
+    """Returns the statement that lets a shard find the entry of a row, unless it can do so already."""
+    columns = ", ".join([column.sql for column in pointer_columns(index)])
+    return f"CREATE INDEX IF NOT EXISTS {quote(f'{index.physical}__pointers')} ON {quote(index.physical)} ({columns})"
 
 
 def _checked_once(expression: str) -> str:

@@ -37,7 +37,7 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.images import Image
 from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.storage.sqlite.connection import SqliteConnection, open_file
-from nodes.storage.sqlite.layout import Layout, layout_of
+from nodes.storage.sqlite.layout import Layout, layout_of, pointer_index_sql
 from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
@@ -114,6 +114,9 @@ class SqliteTables:
             self._cache(table, _Table(layout_of(definition), tuple(versions[table]), dropped, bool(is_materialized)))
             if is_materialized:
                 self._pruned_at[table] = -1
+        for cached in self._tables.values():  # the versions before 0.6.0 have not made these
+            if cached.is_materialized and cached.layout.table.is_searched_by_pointer:
+                execute(pointer_index_sql(cached.layout.table))
         if _has_replaced(self._connection):
             for table, definition in execute("SELECT table_id, definition FROM engine_replaced"):
                 self._note_name(table, msgspec.msgpack.decode(definition, type=TableDef).name)

@@ -67,6 +67,7 @@ def check_meaning(client: Cluster, database: str) -> None:
     old.execute("ALTER TABLE tagged ADD note text")
     old.execute("ALTER TABLE sized ADD note text")
     assert old.execute("DELETE FROM tagged").row_count == 3
+    old.execute("INSERT INTO tagged VALUES (1, '{1}', 1), (2, '{1,2}', 22)")  # no entry of the old rows is left
 
 
 def check_unconvertible(rivals: Cluster) -> None:

@@ -61,20 +61,36 @@ def test_a_handler_catches_a_missing_privilege_unless_another_role_could_run_its
     assert not mismatch(sessions, f"DO $$ BEGIN {tried('PERFORM counted()', 'as_owner()')} END $$ -- refused")
 
 
-def test_no_change_of_a_function_leaves_duplicates_or_rebuilds_the_index_of_another_role(sessions):
+def test_the_function_of_another_roles_index_may_change(sessions):
     define = "CREATE OR REPLACE FUNCTION span(n int) RETURNS int4range IMMUTABLE RETURN int4range(n, n + {})".format
-    for sql in (
+    for line in (
         define(1),
-        "CREATE TABLE spans (n int, EXCLUDE USING gist (span(n) WITH &&))",
+        "RESET ROLE",
+        "CREATE TABLE spans (n int, EXCLUDE USING gist (span(n) WITH &&)); GRANT INSERT ON spans TO script_runner",
         "INSERT INTO spans VALUES (1), (3)",
+        "SET ROLE script_runner",
+        define(2),
+        "REINDEX TABLE spans -- fails",
     ):
-        sessions.run(sql)
-    assert sessions.ours.query(define(3)).error == "23P01"
-    sessions.run(define(2))
+        assert not mismatch(sessions, line), line
     assert sessions.ours.query("INSERT INTO spans VALUES (4)").error == "23P01"
-    for sql in ("RESET ROLE", "ALTER TABLE spans OWNER TO CURRENT_USER", "SET ROLE script_runner"):
-        sessions.run(sql)
-    assert "of another role" in sessions.ours.query(define(1)).message
+
+
+def test_the_function_of_an_index_gets_the_time_zone_of_its_writer(sessions):
+    for line in (
+        "CREATE FUNCTION day_of(at timestamptz) RETURNS date IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN at; END'",
+        "CREATE TABLE visits (at timestamptz, times int DEFAULT 1); INSERT INTO visits VALUES ('2126-01-01 23:00Z')",
+        "SET TIME ZONE 'Asia/Tokyo'; SET datestyle = 'ISO, DMY'",
+        "CREATE UNIQUE INDEX ON visits (day_of(at))",
+        "INSERT INTO visits VALUES ('2126-01-02 03:00Z') -- fails",
+        "INSERT INTO visits VALUES ('2126-01-01 03:00Z'), ('2126-01-03 23:00Z')",
+        "INSERT INTO visits VALUES ('2126-01-04 03:00Z') ON CONFLICT (day_of(at)) DO UPDATE SET times = 2",
+        "SET TIME ZONE 'UTC'",
+        "DELETE FROM visits WHERE at = '2126-01-01 23:00Z'",
+        "INSERT INTO visits VALUES ('2126-01-02 03:00Z')",
+        "TABLE visits",
+    ):
+        assert not mismatch(sessions, line), line
 
 
 def test_code_changes_and_resets_the_settings_of_its_session_and_notifies_it(sessions):

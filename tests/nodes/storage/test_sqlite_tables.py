@@ -13,14 +13,16 @@ import pytest
 
 from nodes.core.engine import StoreBlocked, Watermarks
 from nodes.sql.fragments import Fragment
+from nodes.sql.gather import indexes
 from nodes.sql.images import Image
-from nodes.sql.schema import Change, CheckDef, ColumnDef, TableDef
+from nodes.sql.schema import Change, CheckDef, ColumnDef, EntryKind, IndexDef, IndexKey, TableDef
 from nodes.storage.sqlite.connection import SqliteConnection, too_many_bytes
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.nodes.storage.bank import (
     ACCOUNTS,
     ROWS_AT,
+    apply,
     collect_garbage,
     commits,
     define,
@@ -309,3 +311,18 @@ def test_pruning_that_was_rolled_back_is_repeated(engine: SqliteEngine) -> None:
     assert len(all_rows(engine, "t2_1__history")) == 1
     engine.collect_garbage(100)
     assert all_rows(engine, "t2_1__history") == []
+
+
+def test_a_file_of_an_earlier_version_learns_to_find_an_index_entry_by_its_pointer(tmp_path: Path) -> None:
+    detail = IndexDef((IndexKey("f(id)", "BIGINT"),))
+    entry = TableDef(
+        3, "by_f", 1, 1, (), (), (), kind=EntryKind.INDEX, depends_on=("accounts", "f(int)"), detail=detail
+    )
+    index = indexes.laid_out(entry, ACCOUNTS)
+    with closing(SqliteEngine(tmp_path / "store")) as engine:
+        define(engine, putting(index), 10)
+        apply(engine, [Image(index.id, None, 0, indexes.entry(index, [7], [1]))], 20)
+        engine._main.execute(f"DROP INDEX {index.physical}__pointers")
+    with closing(SqliteEngine(tmp_path / "store")) as engine:
+        search = f"SELECT p0 FROM {index.physical} INDEXED BY {index.physical}__pointers WHERE p0 = 1"
+        assert list(engine._main.execute(search)) == [(1,)]

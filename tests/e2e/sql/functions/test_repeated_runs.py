@@ -294,21 +294,6 @@ def test_a_branch_that_only_missing_rows_lead_to_is_not_refused(connection):
             connection.execute(block.format(2))
 
 
-def test_an_index_whose_keys_could_not_be_found_again_is_refused(server, database):
-    script = f"""
-        {function("day_of(x timestamptz) RETURNS date", "BEGIN RETURN x::date; END", "IMMUTABLE")}
-        {function("is_live(x timestamptz) RETURNS bool", "BEGIN RETURN x > now(); END", "IMMUTABLE")}
-        CREATE TABLE visit (at timestamptz); CREATE UNIQUE INDEX ON visit (day_of(at))
-        INSERT INTO visit VALUES ('2126-01-01 23:00')
-        CREATE UNIQUE INDEX ON visit (at) WHERE is_live(at) -- refused
-        B SET TIME ZONE 'Asia/Tokyo'
-        B INSERT INTO visit VALUES ('2126-01-05 03:00') -- refused
-        B DELETE FROM visit
-        INSERT INTO visit VALUES ('2126-01-01 22:00')
-    """
-    assert not differences(server, database, script)
-
-
 def test_copy_reads_an_interval_with_the_fields_of_its_column(connection):
     connection.execute("CREATE TEMP TABLE shifts (length interval hour)")
     with connection.cursor().copy("COPY shifts FROM STDIN") as copy:

@@ -8,9 +8,9 @@ ALTER TYPE graded RENAME ATTRIBUTE mark TO other -- refused
 CREATE OR REPLACE FUNCTION ranked(graded) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT concat(enum_range(NULL::public.grade), to_jsonb($1), current_user)'
 CREATE UNIQUE INDEX ON exams (ranked(result))
 INSERT INTO exams VALUES ('(a)')
-ALTER TYPE grade ADD VALUE 'b' -- refused
+ALTER TYPE grade ADD VALUE 'b'
 ALTER TYPE graded RENAME ATTRIBUTE mark TO other
-REINDEX TABLE exams -- only PostgreSQL
+REINDEX TABLE exams
 INSERT INTO exams VALUES ('(a)') -- fails
 GRANT ALL ON SCHEMA public TO pg_database_owner
 ALTER TABLE exams OWNER TO pg_database_owner

@@ -1,0 +1,40 @@
+-- Computes the keys of the indexes that call users' routines (`prepare_keys_sql` in loader.py). No user can call these.
+
+-- The rows that we load have the transaction's own id as their xmin. Code runs after a savepoint, so its rows have another.
+CREATE PROCEDURE pg_catalog.txstore_prepare_keys(times text[], skips_loaded bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    PERFORM txstore_real_set_config('txstore.writers_times', nullif(times, '{UTC, "ISO, MDY", postgres}')::text, true),
+        txstore_real_set_config('txstore.loader', CASE WHEN skips_loaded THEN pg_current_xact_id()::xid::text END, true);
+END $$;
+
+-- Switches to the time zone and the styles of the writer, or back to those of stored texts.
+CREATE FUNCTION pg_catalog.txstore_switch_times(to_writers bool) RETURNS bool SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$
+DECLARE times text[] := nullif(txstore_real_current_setting('txstore.writers_times', true), ''); BEGIN
+    IF times IS NOT NULL THEN
+        PERFORM txstore_real_set_config(name, CASE WHEN to_writers THEN writers ELSE stored END, true)
+        FROM unnest('{timezone, datestyle, intervalstyle}'::text[], times, '{UTC, "ISO, MDY", postgres}'::text[]) AS s (name, writers, stored);
+    END IF;
+    RETURN true;
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_use_writers_times(uses bool) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN PERFORM txstore_switch_times(uses); END $$;
+
+-- These two enclose the computing of one key. The first returns whether the row with this xmin needs it.
+CREATE FUNCTION pg_catalog.txstore_begin_key(writer xid) RETURNS bool SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    RETURN writer::text IS DISTINCT FROM txstore_real_current_setting('txstore.loader', true) AND txstore_switch_times(true);
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_end_key(key anyelement) RETURNS anyelement SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    RETURN CASE WHEN txstore_switch_times(false) THEN key END;
+END $$;
+
+-- An open index keeps the bodies that it has inlined, even after their functions have changed. This makes it forget
+-- them now, and again at a rollback.
+CREATE PROCEDURE pg_catalog.txstore_forget_inlined() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE coalesce(indexprs, indpred) IS NOT NULL);
+END $$;
