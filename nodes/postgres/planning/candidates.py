@@ -16,7 +16,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from enum import IntEnum, auto
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
@@ -26,11 +26,14 @@ from nodes.sql.pushdown.expressions import CLOCK_POSITIONS, LISTED_TYPES, Scope,
 from nodes.sql.pushdown.operators import COMPARISONS
 from nodes.sql.schema import BIGINT, DOUBLE, NUMERIC, TEXT, VARCHAR, EntryKind, IndexDef, TableDef
 from nodes.sql.tree import CmdType, CoercionForm, Node, ParamKind, RTEKind, SubLinkType
-from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS
+from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS, TEXTS
 
 # A literal may become a parameter of these types, which are keyed by PostgreSQL's ids.
 TYPES = NATIVE | {id: f"{type}[]" for id, type in (NATIVE_ARRAYS | NORMALIZED_ARRAYS).items()}
 TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
+
+UNKNOWN = "705"  # the id of the type of a string that nothing has given a type
+UNNAMED = "?column?"  # PostgreSQL's name for a column of a result that has none
 
 _BOOLEAN = "16"  # the id of this type
 _OBJECT_NAMES = ("2205", "3734", "3769", "4191")  # the ids of regclass, regconfig, regdictionary and regcollation
@@ -60,7 +63,9 @@ class Risk(IntEnum):
     JOIN_ORDER = auto()  # it is the statement's LIMIT or OFFSET, by which PostgreSQL orders the joins
     ACCESS_PATH = auto()  # a planner may need the value to find the rows
     # PostgreSQL computes an expression of constants before it reads a row, and reports its error. The engine would not.
-    FOLDING = auto()
+    # So binding computes such an expression first, if it can. But only its value may name a key.
+    COMPUTED = auto()
+    FOLDING = auto()  # binding cannot compute it, so PostgreSQL must evaluate the statement
 
 
 class Candidate(NamedTuple):
@@ -151,7 +156,7 @@ class CandidateFinder:
             elif type(item) is dict and item[""] != "VAR":
                 path = _Path(item, field, parent)
                 if item[""] == "CONST" and item["location"] in self._by_location:
-                    paths.append(path)
+                    paths += [] if _is_copied(path) else [path]
                 elif item[""] != "TARGETENTRY" or item["expr"][""] != "VAR":
                     self._note(item)
                     pending += [
@@ -242,21 +247,17 @@ class CandidateFinder:
         risk = self._risk(folded)
         if risk is None or (is_long_array and folded.parent and folded.parent.node[""] == "RANGETBLFUNCTION"):
             return []
-        if (
-            folded is not path
-            and _is_assigned(folded)
-            and folded.node[""] != "ARRAYEXPR"
-            and candidate.type != INTERVAL
-        ):
+        is_computed = folded is not path and folded.node[""] != "ARRAYEXPR" and candidate.type != INTERVAL
+        if is_computed and not self._is_unnested(path):
             # As in `VALUES (1000 + 7)`. Binding computes the whole value first, as it does a cast.
             candidate = candidate._replace(expression=folded.node)
-            risk = Risk.ACCESS_PATH
+            risk = Risk.ACCESS_PATH if _is_assigned(folded) else Risk.COMPUTED
         elif folded is not path and not self._is_unnested(path):
             risk = Risk.FOLDING
         is_converted = constant is not candidate.expression
         if self._names.times.zone and candidate.type.startswith(("DATE", "TIME")) and is_converted:
             risk = Risk.FOLDING  # `translated` does not know the zone
-        if not self._has_safe_casts(candidate, _is_assigned(folded)):
+        if not self._has_safe_casts(candidate, _is_assigned(folded) or risk == Risk.COMPUTED):
             risk = Risk.FOLDING
         return [candidate._replace(risk=risk)]
 
@@ -288,12 +289,12 @@ class CandidateFinder:
             argument = node["args"][0] if converts else None
         return argument
 
-    def _has_safe_casts(self, candidate: Candidate, is_assigned: bool) -> bool:
-        """Returns whether the engine can compute the casts. One that may fail counts only if it `is_assigned`.
-        Elsewhere it would change the order in which the engine tests conditions.
+    def _has_safe_casts(self, candidate: Candidate, may_fail: bool) -> bool:
+        """Returns whether the engine can compute the casts. One that can fail counts only with `may_fail`, because in a
+        condition it changes the order of the engine's tests.
         """
         try:
-            return not translated(self._database, candidate.expression, [(candidate, 1)]).may_fail or is_assigned
+            return not translated(self._database, candidate.expression, [(candidate, 1)]).may_fail or may_fail
         except Untranslatable:
             return False
 
@@ -331,6 +332,7 @@ class CandidateFinder:
         if node[""] == "ARRAYEXPR" and parent.parent and parent.parent.node[""] == "SCALARARRAYOPEXPR":
             return False
         is_computed = node[""] in _FOLDED or self._converted(node) is path.node
+        is_computed = is_computed or (node[""] == "COERCEVIAIO" and TYPES.get(int(node["resulttype"])) in TEXTS)
         is_computed = is_computed or (node[""] == "FUNCEXPR" and self._takes_value(node, path.node))
         return is_computed and node.get("opresulttype") != _BOOLEAN and not self._inputs(node)
 
@@ -471,6 +473,28 @@ def _is_assigned(path: _Path) -> bool:
     return path.parent.field == "onConflictSet" or (path.parent.field == "targetList" and command in _WRITES)
 
 
+def _is_inserted(target: _Path) -> bool:
+    """Returns whether this is a column of the SELECT of an INSERT, or of a branch of its UNION."""
+    if target.field != "targetList":
+        return False
+    steps = [step for step in target.upwards() if step.node[""] == "QUERY"]
+    for inner, outer in pairwise(steps):
+        if inner.field != "subquery":
+            break
+        if outer.node["commandType"] == CmdType.CMD_INSERT:
+            return True
+        if not outer.node["setOperations"]:
+            break
+    return False
+
+
+def _is_copied(path: _Path) -> bool:
+    """Returns whether the constant is a string in the SELECT of an INSERT. The tree then has a copy with the type of
+    its column among the targets of the INSERT, which is the candidate.
+    """
+    return path.node["consttype"] == UNKNOWN and path.parent is not None and _is_inserted(path.parent)
+
+
 def _is_in_alternative(path: _Path) -> bool:
     """Returns whether a node is within an OR."""
     return any(step.node.get("boolop") == "or" for step in path.upwards())
@@ -487,10 +511,12 @@ def _risk_of_inner_limit(query: _Path) -> Risk | None:
 
 
 def _risk_of_column(target: _Path) -> Risk | None:
-    """Judges a constant that is a column of a result. Without an alias, a parameter would give it another name."""
+    """Judges a constant that is a column of a result. Without an alias, a parameter would give it another name, which
+    only an INSERT ignores.
+    """
     query = target.parent
-    if query is None or query.node[""] != "QUERY" or target.node["resname"] in (None, "?column?"):
+    if query is None or query.node[""] != "QUERY" or target.node["resname"] is None:
         return None
-    if _is_only_tested(query):
+    if _is_only_tested(query) or (target.node["resname"] == UNNAMED and not _is_inserted(target)):
         return None
     return Risk.NONE if query.parent is None else Risk.ACCESS_PATH

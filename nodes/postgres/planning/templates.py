@@ -23,12 +23,12 @@ from msgspec.structs import astuple
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.planning.analysis import TypedStatement, analyse, describe, plan_typed
-from nodes.postgres.planning.candidates import TYPES, Candidate, CandidateFinder, Risk, translated
+from nodes.postgres.planning.candidates import TYPES, UNKNOWN, UNNAMED, Candidate, CandidateFinder, Risk, translated
 from nodes.sql.literals import SplitText
 from nodes.sql.plan import Plan, PlanKind, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import shard_sql
-from nodes.sql.tree import Node, ParamKind
+from nodes.sql.tree import Node, ParamKind, walk
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 
 _POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # fields with these endings hold positions in the text
@@ -152,7 +152,7 @@ class _TemplateMaker:
             }
             if plan.parameters != [*typed.plan.parameters, *types.values()] or plan.columns != typed.plan.columns:
                 return None
-            if not _is_same_tree(typed.query, query, _comparing_parameters(database, expected)):
+            if not _is_same_tree(typed.query, query, _comparing_parameters(database, typed.query, expected)):
                 return None
             plan.text = typed.plan.text
             changed = typed._replace(stmt=typed.stmt._replace(sql=sql), plan=plan, query=query)
@@ -178,14 +178,24 @@ class _TemplateMaker:
 _Comparison = Callable[[Node, Node], bool | None]
 
 
-def _comparing_parameters(database: EmbeddedDatabase, expected: dict[int, tuple[str, str]]) -> _Comparison:
+def _comparing_parameters(database: EmbeddedDatabase, query: Node, expected: dict[int, tuple[str, str]]) -> _Comparison:
     """Returns the comparison for `_is_same_tree`. `expected` has a parameter's number and type, by the identity of the
-    node that it replaces.
+    node of `query` that it replaces.
+
+    An INSERT has a typed copy of each string that its SELECT returns. The parameter then replaces the original, and a
+    column of the SELECT replaces the copy.
     """
+    constants = [node for node in walk(query) if node[""] == "CONST"]
+    originals = {node["location"]: node for node in constants if node["consttype"] == UNKNOWN}
+    copies = [node for node in constants if id(node) in expected and node["location"] in originals]
+    copy_ids = set(map(id, copies))
+    expected = expected | {id(originals[copy["location"]]): expected[id(copy)] for copy in copies}
 
     def compare(old: Node, new: Node) -> bool | None:
         if id(old) not in expected:
             return None
+        if id(old) in copy_ids:
+            return bool(new.get("vartype") == old["consttype"])
         if old[""] == "SCALARARRAYOPEXPR":
             # The operator may be another one of its name, because the array has the widest type.
             is_same_test = (
@@ -203,8 +213,8 @@ def _comparing_parameters(database: EmbeddedDatabase, expected: dict[int, tuple[
 
 
 def _is_same_tree(original: Node, changed: Node, compare: _Comparison) -> bool:
-    """Returns whether two trees are equal, apart from positions in the text. `compare` judges the nodes that may
-    differ, and returns None for all others.
+    """Returns whether two trees are equal, apart from positions in the text and names for columns that had none.
+    `compare` judges the nodes that may differ, and returns None for all others.
     """
     pending: list[tuple[Any, Any]] = [(original, changed)]
     while pending:
@@ -220,7 +230,7 @@ def _is_same_tree(original: Node, changed: Node, compare: _Comparison) -> bool:
             ]
         elif type(old) is list and len(old) == len(new):
             pending += [pair for pair in zip(old, new, strict=True) if pair[0] != pair[1]]
-        elif old != new:
+        elif old not in (new, UNNAMED, f'"{UNNAMED}"'):
             return False
     return True
 

@@ -166,6 +166,17 @@ CASES = [
     ("UPDATE t SET j = jsonb_set(j, '{n}', to_jsonb(@::int)) WHERE id = 9 RETURNING j", "1|2", "2147483648"),
     ("SELECT to_char(n, @), format(@, s) FROM t WHERE id = 3", "'9.9'|'%s!'|''", "'%x'|'9.9.9'"),
     ("SELECT id FROM t JOIN (VALUES (@ + 1), (0)) AS v (id) USING (id)", "1", "2|2147483647"),  # the sum finds the row
+    ("INSERT INTO history SELECT @, NULL FROM t WHERE id = 1 RETURNING delta", "1|2", "2147483648|'3'|'x'"),
+    ("INSERT INTO visits (t_id, s) SELECT id, @ FROM t WHERE id = 1 RETURNING s", "'a'|'b     '", "'too long'|1"),
+    ("INSERT INTO visits (s, j) SELECT @, '1' FROM t WHERE id = 99", "'a'|'b'", "'too long'"),
+    ("INSERT INTO history (delta) SELECT @ UNION ALL SELECT 1@ RETURNING delta", "1|2", "2147483647"),
+    ("INSERT INTO visits (j) SELECT to_jsonb(x) FROM (SELECT @) AS x RETURNING j", "1", "2"),
+    (
+        "SELECT id FROM t WHERE at < @::timestamptz + interval '6 hours' ORDER BY 1",
+        "'2024-01-02'|'2024-01-02 03:04:05+00:00'",
+        "'2024-02-30'|'294276-12-31 23:00:00+00'",
+    ),
+    ("SELECT id FROM t WHERE id < 9 AND a > 2147483646 + @", "0|1", "2"),
     ("SELECT id, job_count(id) FROM t WHERE id IN (@, 3) AND a < @ ORDER BY 1", "1|2|99", "-1"),
 ]
 
@@ -314,7 +325,8 @@ def test_the_keys_of_advisory_locks_share_a_plan(pair: DatabasePair) -> None:
     before = misses(pair)
     for key in range(3):
         submit(pair, f"SELECT pg_advisory_xact_lock({key})", is_described=True)
-    assert misses(pair) == before + 1
+        submit(pair, f"SELECT pg_advisory_xact_lock({key}::bigint)::text", is_described=True)
+    assert misses(pair) == before + 2
 
 
 def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: DatabasePair) -> None:
