@@ -217,9 +217,7 @@ class ScanCollector:
         if not self.lineage.is_equality(part):
             return
         for row_side, value_side in (part["args"], part["args"][::-1]):
-            operand = strip_relabel(
-                value_side["arg"] if value_side[""] == "ARRAYCOERCEEXPR" and _is_relabelled(value_side) else value_side
-            )
+            operand = strip_relabel(expressions.without_array_casts(value_side))
             if operand[""] == "PARAM" and part[""] == "SCALARARRAYOPEXPR" and value_side is part["args"][1]:
                 item = scope.translate(row_side)
                 if operand["paramkind"] == ParamKind.PARAM_EXTERN and item.uses_row and not item.may_fail:
@@ -646,7 +644,7 @@ _CHILDREN = frozenset(("lefttree", "righttree", "subplan", "appendplans", "merge
 
 def _as_text(node: Node) -> Node:
     """Skips the casts between TEXT, VARCHAR and CITEXT, which all store their values in the same way."""
-    while node[""] == "RELABELTYPE" or (node[""] == "ARRAYCOERCEEXPR" and _is_relabelled(node)):
+    while (node := expressions.without_array_casts(node))[""] == "RELABELTYPE":
         node = node["arg"]
     return node | {field: _TEXT for field in ("consttype", "paramtype") if field in node}
 
@@ -661,11 +659,6 @@ def _has_one_value(equal: EqualityFilter) -> bool:
     # A comma may separate two expressions, so any comma counts as a further value.
     computed = 0 if equal.computed is None else 1 + equal.computed.current.count(",")
     return equal.column >= 0 and len(equal.constants) + computed == 1
-
-
-def _is_relabelled(coercion: Node) -> bool:
-    """Returns whether the cast of an array leaves its elements as they are."""
-    return bool(strip_relabel(coercion["elemexpr"])[""] == "CASETESTEXPR")
 
 
 def _fails_for_all_rows(scope: expressions.Scope, part: Node) -> bool:

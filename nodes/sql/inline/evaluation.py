@@ -20,6 +20,7 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.gather.rows import Row
+from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.plan import GatherPlan, GatherStatement, InlinePlan, InlineSelect, ShardSql
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
@@ -32,7 +33,8 @@ MAX_RESULT_BYTES = 64 << 10
 MAX_NORMALIZED_BYTES = 32 << 10  # of one array
 PROGRESS_STEPS = 500  # SQLite checks the time budget after this many of its instructions
 
-_NATIVE_TYPES = frozenset([name + suffix for name in types.NATIVE.values() for suffix in ("", "[]")])
+_NATIVE_TYPES = frozenset(types.NATIVE.values())
+_NATIVE_ARRAYS = frozenset([f"{name}[]" for name in _NATIVE_TYPES])
 _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
     "JSONB": jsonb.normalized,
     "INTERVAL": intervals.normalized,
@@ -100,19 +102,26 @@ def stored_values(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list
     """Returns the statement's parameters and clocks as the engine stores them. Raises NeedsPostgres or BudgetExceeded.
 
     Only types such as JSONB need a conversion, to the text that PostgreSQL would print. The parameters at the positions
-    `arrays` are lists, whose elements are converted.
+    `arrays` are lists, whose elements are converted. Other arrays stand for IN lists.
     """
     values = list(gathered.values)
     for position, type in enumerate(gathered.plan.parameters):
         if type in _NATIVE_TYPES:
             continue
-        if position not in arrays:
+        if type in _NATIVE_ARRAYS:
+            if position not in arrays and not _is_short_list(values[position]):
+                raise NeedsPostgres("an array is too long, or is no plain list")
+        elif position not in arrays:
             values[position] = _stored(gathered.plan, type, values[position])
         else:
             if length_of(values[position]) > MAX_NORMALIZED_BYTES:
                 raise BudgetExceeded
             values[position] = [_stored(gathered.plan, type[:-2], element) for element in values[position]]
     return values
+
+
+def _is_short_list(array: Value) -> bool:
+    return isinstance(array, list) and len(array) <= MAX_ELEMENTS and list not in map(type, array)
 
 
 def _stored(plan: GatherPlan, type: str, value: Value) -> Value:

@@ -89,6 +89,7 @@ class InlinePlanner:
         if any(stored.table.id == CATALOG_TABLE for stored in plan.tables):  # its rows are on no user shard
             raise Untranslatable
         scope = Scope(self._names, None, len(plan.parameters), source="")
+        scope.takes_any_list = True
         tables = self._add_tables(scope)
         sources = ", ".join([_from_item(scope, item, tables) for item in query["jointree"]["fromlist"]])
         condition = pushdown.where(scope, query["jointree"]["quals"])[0]
@@ -143,6 +144,7 @@ class InlinePlanner:
         if not pushdown.is_plain({**query, "onConflict": None}) or any(index.job_id for index in stored.indexes):
             raise Untranslatable
         scope.takes_any_parameter = True
+        scope.takes_any_list = True
         opaque = indexed.opaque | {
             column for column in indexed.sized if table.columns[column].type not in types.NATIVE.values()
         }

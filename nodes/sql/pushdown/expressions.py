@@ -46,6 +46,7 @@ _NUMBERED = re.compile(r"\?(\d+)")
 # This matches the start of a condition that compares columns with values, such as `("id" = ` or `("a", "b") IN `.
 _COLUMN_COMPARISON = re.compile(r'\(?(?:"[^"]*+"|k\d+)(?:, "[^"]*+")*+\)? (?:=|[<>]=?|IN) ')
 _INTERVAL = "1186"  # the id of that type
+_WIDENING_CASTS = ("313", "754", "481")  # the ids of int4(int2), int8(int2) and int8(int4)
 _FIRST_DERIVED_TYPE = 10_000  # no domain has a lower id
 # Each kind of node has the collation of its result in one of these fields.
 _RESULT_COLLATIONS = (
@@ -191,6 +192,20 @@ def shard_sql(sql: str) -> ShardSql:
     return ShardSql(sql, values=last_parameter(sql))
 
 
+def without_array_casts(array: Node) -> Node:
+    """Skips the casts of an array that leave its elements as they are, such as from SMALLINT[] to BIGINT[]."""
+    while array[""] == "ARRAYCOERCEEXPR":
+        element = array["elemexpr"]
+        while element[""] == "RELABELTYPE" and int(element["resulttype"]) in types.NATIVE:
+            element = element["arg"]
+        if element.get("funcid") in _WIDENING_CASTS:
+            element = element["args"][0]
+        if element[""] != "CASETESTEXPR":
+            break
+        array = array["arg"]
+    return array
+
+
 def conjuncts(node: Node | list[Node] | None) -> list[Node]:
     """Splits a condition at its top-level ANDs."""
     return operands_of("and", [node] if isinstance(node, dict) else node or [])
@@ -234,6 +249,7 @@ class Scope:
         self.joined: dict[str, list[TypedExpr]] = {}  # the columns of further range table entries, by their numbers
         self.joined_keys: dict[str, list[str]] = {}  # the SQL of their primary keys
         self.takes_any_parameter = False  # the caller converts those whose types the engine can only store
+        self.takes_any_list = False  # the caller checks that a client's arrays are short and flat
         self._subjects: list[TypedExpr] = []  # the operands of the enclosing `CASE x WHEN`
         self._depth = 0
 
@@ -472,14 +488,15 @@ class Scope:
     def _list_parameter(self, node: Node) -> TypedExpr | None:
         """Translates a template's parameter that stands for a whole IN list. Returns None for other nodes.
 
-        A client's own array may be too long, or have several dimensions.
+        A client's own array may be too long, or have several dimensions, so it needs `takes_any_list`.
         """
-        if node.get("paramkind") != ParamKind.PARAM_EXTERN or int(node["paramid"]) not in self.names.literals:
-            return None
-        type = types.NATIVE_ARRAYS.get(int(node["paramtype"]))
-        if type not in LISTED_TYPES:
+        node = without_array_casts(node)
+        if node.get("paramkind") != ParamKind.PARAM_EXTERN:
             return None
         number = int(node["paramid"])
+        type = types.NATIVE_ARRAYS.get(int(node["paramtype"]))
+        if type not in LISTED_TYPES or not (self.takes_any_list or number in self.names.literals):
+            return None
         return TypedExpr(type, f"SELECT value FROM json_each(?{number})", parameter=number - 1, is_list=True)
 
     def _in(self, node: Node) -> TypedExpr | None:
