@@ -6,6 +6,7 @@ report what they would do there, and the session carries that out when it gets t
 | kind            | name                     | value                          |
 |-----------------|--------------------------|--------------------------------|
 | NOTIFY          | the channel              | the payload                    |
+| LISTEN          | that, or "" for all      | "on", or None for UNLISTEN     |
 | SET, SET_LOCAL  | the setting              | its value, or None to reset it |
 | NEXTVAL, SETVAL | the sequence's first id  | what `currval` now returns     |
 | LOCK, XACT_LOCK | the advisory lock's key  | SHARED or EXCLUSIVE            |
@@ -33,6 +34,7 @@ class EffectKind(StrEnum):
     """The kind of an effect. The table above says what each one carries."""
 
     NOTIFY = "notify"
+    LISTEN = "listen"
     SET = "set"
     SET_LOCAL = "set local"
     NEXTVAL = "nextval"

@@ -215,6 +215,9 @@ class SqlSession:
         """Carries out a statement's call of pg_notify, set_config, or a function of administration.py."""
         if effect.kind == EffectKind.NOTIFY:
             await self.notifications.queue_action(NotifyCommand.NOTIFY, effect.name, effect.value or "")
+        elif effect.kind == EffectKind.LISTEN:
+            command = NotifyCommand.UNLISTEN if effect.value is None else NotifyCommand.LISTEN
+            await self.notifications.queue_action(command, effect.name, "")
         elif effect.kind in effects.ADMINISTRATION:
             await self.administration.apply(effect)
         else:

@@ -1,11 +1,11 @@
 """Adapts the bodies of functions and DO blocks to the embedded PostgreSQL, as rewriting.py does with statements.
 
 - Keywords and literals for the time and the session get our clock and the client's session.
-- NOTIFY, LOCK TABLE, SET and the REFRESH of a trigger become function calls, which report to the worker.
+- NOTIFY, LISTEN, LOCK TABLE, SET and the REFRESH of a trigger become function calls, which report to the worker.
 - Dynamic SQL passes through a function that adapts it in the same way when it runs (setup/44-dynamic.sql).
 - An exception handler passes on the error with which a run stops at a closed table (routines/withholding.py).
-- In a body that may change the schema, the statements with effects are *recorded*: added calls report them, so that
-  the gateway can replay them (routines/replay.py, setup/41-replay.sql).
+- In a body that may change the schema, the statements with effects are *recorded*: added calls report them and
+  their variables, so that the gateway can replay them (routines/replay.py, variables.py).
 
 What it misses is refused when it runs (client/sandbox.py).
 """
@@ -17,19 +17,21 @@ from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise, takewhile
 
+from nodes.grammar import tree_of
 from nodes.pgwire import tuning
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
+from nodes.postgres.catalog.variables import dotted_names
 from nodes.sql import text
-from nodes.sql.routines import returns_trigger
+from nodes.sql.routines import head_of, returns_trigger
 from nodes.sql.text import TextKind
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, split_statements, tokenize
-from txstore.protocol.quoting import quote_literal
+from txstore.protocol.quoting import quote, quote_literal
 
 # These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
 _QUERY_CLAUSES = frozenset(("as", "distinct", "from", "where", "order", "limit"))
-_COMMANDS = ("lock", "set", "reset")
+_COMMANDS = ("lock", "set", "reset", "listen", "unlisten")
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 
 # These two markers enclose what we add to a body. Our pg_get_functiondef leaves out what is between any two of them.
@@ -37,7 +39,12 @@ _EDGE = "/*txstore*/"
 _QUOTE = "$txstore$"
 
 _RECORD = "pg_catalog.txstore_record"
-_MARK = "IF pg_catalog.txstore_mark() THEN END IF"
+_VALUE = "pg_catalog.txstore_value"
+_MARK_CALL = "pg_catalog.txstore_mark()"
+_MARK = f"IF {_MARK_CALL} THEN END IF"
+_IS_REPLAYED = "pg_catalog.txstore_is_replayed()"
+_RUN_DDL = "pg_catalog.txstore_run_ddl"
+_IMPLICIT_VARIABLES = ("found", "sqlstate", "sqlerrm")
 _ADAPTED = "pg_catalog.txstore_adapted"
 _RUN_COMMAND = "pg_catalog.txstore_run_command"
 _PASS_ON_STOP = "IF pg_catalog.txstore_is_stop(SQLERRM) THEN RAISE; END IF;"
@@ -64,10 +71,10 @@ def adapted_function(script: str) -> str:
     tag = body[: body.index("$", 1) + 1]  # the dollar quote, such as $function$
     head = script[: _body_span(script)[0]]
     if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
-        return _with_body(script, tag + _adapted_sql(body[len(tag) : -len(tag)]) + tag)
+        return _with_body(script, tag + _adapted_sql(body[len(tag) : -len(tag)], script) + tag)
     may_record = "\n LANGUAGE plpgsql\n" in head and not returns_trigger(script)
     returns = _RETURNS_TIME.search(head)
-    adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
+    adapted = _adapted(body[len(tag) : -len(tag)], may_record, head, returns[1] if returns else "")
     # If our additions contain the body's own dollar quote, they would end it early, so the body stays as it is.
     return script if tag in adapted else _with_body(script, tag + adapted + tag)
 
@@ -89,7 +96,7 @@ def with_bounded_memory(script: str) -> str:
 
 def is_recorded(script: str) -> bool:
     """Returns whether a routine may change the schema, and so records its statements (routines/replay.py)."""
-    return _MARK in adapted_function(script)
+    return any(call in adapted_function(script) for call in (_MARK_CALL, _RUN_DDL))
 
 
 def written_body(script: str) -> str:
@@ -142,19 +149,45 @@ def _with_body(script: str, body: str) -> str:
     return script[:start] + body + script[end:]
 
 
-def _adapted_sql(body: str) -> str:
-    """Returns a body in SQL with all adaptations."""
+def _adapted_sql(body: str, script: str) -> str:
+    """Returns the body in SQL of the routine with this `script`, with all adaptations."""
+    statements = split_statements(body)
+    records = any(tokens[0].text in SCHEMA_CHANGES for tokens in statements)
+    parameters, has_result = _signature(script) if records else (set(), True)
     edits = []
-    for tokens in split_statements(body):
-        if tokens[0].text in (*_COMMANDS, "notify"):
-            whole = Token(body[tokens[0].start : tokens[-1].end], tokens[0].start, tokens[-1].end)
-            edits.append((whole, f"{_EDGE}SELECT WHERE {_RUN_COMMAND}({_QUOTE} {whole.text} {_QUOTE}){_EDGE}"))
+    for tokens in statements:
+        first = tokens[0].text
+        whole = Token(body[tokens[0].start : tokens[-1].end], tokens[0].start, tokens[-1].end)
+        if first in (*_COMMANDS, "notify") or (first in SCHEMA_CHANGES and not _fills_table(tokens)):
+            # PostgreSQL would report such a statement only at the function's first call.
+            function = _RUN_DDL if first in SCHEMA_CHANGES else _RUN_COMMAND
+            edits.append((whole, f"{_EDGE}SELECT WHERE {function}({_QUOTE} {whole.text} {_QUOTE}){_EDGE}"))
+        # No mark can follow the statement that gives the result.
+        elif records and first in (*_REPLAYABLE, "select", "create") and not (has_result and tokens is statements[-1]):
+            keys = [prefix.key for prefixes in dotted_names(tokens) for prefix in prefixes if prefix.key in parameters]
+            calls = ", ".join(
+                [_record_call(code_with_calls(whole.text), False), *map(_value_call, dict.fromkeys(keys))]
+            )
+            edits.append((whole, f"{_EDGE}SELECT {calls};{_EDGE}{whole.text}{_EDGE};SELECT {_MARK_CALL}{_EDGE}"))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
 
 
-def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
-    """Returns a body in PL/pgSQL with all adaptations. `returned_time` is the function's result type if that is a date
-    or a time.
+def _signature(script: str) -> tuple[set[str], bool]:
+    """Returns each `DottedName.key` by which a routine in SQL can name a parameter, and whether it has a result."""
+    definition = tree_of(script)["stmts"][0]["stmt"]["CreateFunctionStmt"]
+    parameters = [item["FunctionParameter"] for item in definition.get("parameters", [])]
+    inputs = [parameter for parameter in parameters if parameter["mode"] not in ("FUNC_PARAM_OUT", "FUNC_PARAM_TABLE")]
+    names = [quote(parameter["name"]) for parameter in inputs if "name" in parameter]
+    own_name = quote(definition["funcname"][-1]["String"]["sval"])
+    keys = {*names, *[f"{own_name}.{key}" for key in names], *[f"${at + 1}" for at in range(len(inputs))]}
+    if definition.get("is_procedure"):
+        return keys, any(parameter["mode"].endswith("OUT") for parameter in parameters)
+    return keys, "\n RETURNS void\n" not in head_of(script)
+
+
+def _adapted(body: str, may_record: bool, head: str = "", returned_time: str = "") -> str:
+    """Returns a body in PL/pgSQL with all adaptations. `head` is the rest of a function's definition, and
+    `returned_time` its result type if that is a date or a time.
 
     Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions of an IF.
     """
@@ -164,6 +197,7 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
     records = may_record and any(
         statement[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(statement) for statement, _ in statements
     )
+    declared = _declared_names(head, body) if records else set()
     for tokens, semicolon in statements:
         first = tokens[0].text
         whole = Token("", tokens[0].start, tokens[-1].end)
@@ -175,32 +209,99 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
             edits.append((whole, f"{_EDGE}EXECUTE {_ADAPTED}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
         elif first == "refresh" and not records and (call := _refresh_call(body, tokens)):
             edits.append((whole, f"{_EDGE}IF {call} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))
-        elif not (records and _only_executes(tokens)) and (dynamic := _dynamic_sql(body, tokens)):
-            edits.append((dynamic, f"{_EDGE} {_call_with(_ADAPTED, dynamic.text)}{_EDGE}"))
+        elif records and first == "execute" and (dynamic := _dynamic_sql(body, tokens)):
+            edits += _recording_dynamic(body, tokens, dynamic, semicolon)
+        elif dynamic := _dynamic_sql(body, tokens):
+            edits.append((dynamic, f"{_EDGE} {_ADAPTED}({_enclosed(dynamic.text)}::text){_EDGE}"))
         # DDL and SET have no variables, so their text is recorded and then executed.
         elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
             edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
-        elif records and _only_executes(tokens):
-            rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
-            edits.append((rest, f"{_EDGE}{_call_with(_RECORD, rest.text)}; {_MARK}{_EDGE}"))
-        # These may have variables, so they stay as they are, and a copy of their text is recorded.
         elif records and first in (*_REPLAYABLE, "create"):
-            # The copy must equal the text that PostgreSQL reports. Except for these two, that keeps a final comment.
-            if first not in ("perform", "call"):
-                sql = body[whole.start : semicolon.start].rstrip()
-            replayed_sql = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
-            escaped = quote_literal(replayed_sql).replace("\\", "\\\\").replace("\n", "\\n")
-            before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
-            ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
-            edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
+            edits.append(_recording_static(body, tokens, semicolon, declared))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
 
 
-def _call_with(function: str, expression: str) -> str:
-    """Returns our call on the text of an EXECUTE. In PL/pgSQL, that expression may go on like a query, as with FROM."""
+def _recording_static(body: str, tokens: list[Token], semicolon: Token, declared: set[str]) -> tuple[Token, str]:
+    """Returns the edit that records a statement which may have variables. It stays as it is, and a copy of its text is
+    recorded. That must equal the text that PostgreSQL reports, which keeps a final comment unless it is a call.
+    """
+    first = tokens[0]
+    if first.text in ("perform", "call"):
+        keyword = "SELECT" if first.text == "perform" else body[first.start : first.end]
+        sql = copy = code_with_calls(keyword + body[first.end : tokens[-1].end])
+    else:
+        sql = code_with_calls(body[first.start : semicolon.start].rstrip())
+        copy = _without_into(sql)
+    # A name that is no variable here fails, which shows just that.
+    names = [(prefixes[0].key, prefixes[-1].key) for prefixes in dotted_names(tokenize(copy))]
+    keys = dict.fromkeys([key for start, key in names if start in declared or start[0] == "$"])
+    report = "BEGIN IF {} IS NULL THEN END IF; EXCEPTION WHEN OTHERS THEN END; ".format
+    reports = "".join([report(_value_call(key)) for key in keys])
+    before = f"IF {_record_call(copy, copy != sql)} IS NOT NULL AND {_IS_REPLAYED} THEN {reports}END IF;"
+    ended = Token(body[first.start : semicolon.end], first.start, semicolon.end)
+    return ended, f"{_EDGE}{before}{_EDGE}{ended.text}{_EDGE}{_MARK};{_EDGE}"
+
+
+def _recording_dynamic(body: str, tokens: list[Token], dynamic: Token, semicolon: Token) -> list[tuple[Token, str]]:
+    """Returns the edits that record an EXECUTE of the `dynamic` text, and report the values after its USING."""
+    has_into = any(token.text == "into" for token in _outermost(tokens))
+    edits = [(dynamic, f"{_EDGE} {_RECORD}({_enclosed(dynamic.text)}::text, {has_into}){_EDGE}")]
+    for number, argument in enumerate(_arguments(body, tokens), 1):
+        edits.append((argument, f"{_EDGE} {_VALUE}('${number}', {_enclosed(argument.text)}) {_EDGE}"))
+    return [*edits, (semicolon, f";{_EDGE}{_MARK};{_EDGE}")]
+
+
+def _record_call(sql: str, returns_rows: bool) -> str:
+    escaped = quote_literal(sql).replace("\\", "\\\\").replace("\n", "\\n")
+    return f"{_RECORD}(E{escaped}, {returns_rows})"
+
+
+def _value_call(key: str) -> str:
+    return f"{_VALUE}({quote_literal(key)}, {key})"
+
+
+def _without_into(sql: str) -> str:
+    """Returns a statement as PL/pgSQL passes it on: with a space for each byte of its INTO and its targets."""
+    tokens = [*tokenize(sql), *[Token("", len(sql), len(sql))] * 3]
+    for at, (before, into) in enumerate(pairwise(tokens), 1):
+        if into.text == "into" and before.text not in ("insert", "merge"):
+            after = at + (3 if tokens[at + 1].text == "strict" else 2)
+            while tokens[after].text in (",", "."):
+                after += 2
+            blank = " " * len(sql[into.start : tokens[after].start].encode())
+            return (sql[: into.start] + blank + sql[tokens[after].start :]).rstrip()
+    return sql
+
+
+def _arguments(body: str, tokens: list[Token]) -> list[Token]:
+    """Returns the expressions after the USING of an EXECUTE."""
+    arguments = []
+    start = depth = 0
+    for before, token in pairwise([*_outermost(tokens), Token("into", 0, 0)]):
+        depth += (token.text == "[") - (token.text == "]")
+        if not depth and start and token.text in (",", "into"):
+            arguments.append(Token(body[start : before.end], start, before.end))
+        if not depth and token.text in ("using", "into", ","):
+            start = token.end if token.text == "using" or (start and token.text == ",") else 0
+    return arguments
+
+
+def _declared_names(head: str, body: str) -> set[str]:
+    """Returns the names with which a variable of this routine in PL/pgSQL may begin, in quotes, and some others."""
+    words = [*_IMPLICIT_VARIABLES, *[token.text for token in tokenize(head)]]
+    is_declaring = False
+    for before, token in pairwise([Token("", 0, 0), *tokenize(body)]):
+        is_declaring = before.text == "declare" or (is_declaring and before.text != "begin")
+        if is_declaring or before.text in ("for", "<"):  # a loop has its own variable, and << begins a label
+            words.append(token.text)
+    return {quote(name(word)) for word in words}
+
+
+def _enclosed(expression: str) -> str:
+    """Returns an expression of PL/pgSQL in our parentheses. It may go on like a query, as with FROM."""
     words = [token.text for token in _outermost(tokenize(expression))]
     select = "" if _QUERY_CLAUSES.isdisjoint(words) else "SELECT "
-    return f"{function}(({select}{_EDGE}{expression}{_EDGE})::text)"
+    return f"({select}{_EDGE}{expression}{_EDGE})"
 
 
 def _refresh_call(body: str, tokens: list[Token]) -> str:

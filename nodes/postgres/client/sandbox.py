@@ -50,7 +50,6 @@ _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){
 _NAMES = {
     "VARIABLESETSTMT": "this SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
     "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
-    "NOTIFYSTMT": "NOTIFY with a dollar quote in dynamic SQL: use pg_notify",
 }
 
 

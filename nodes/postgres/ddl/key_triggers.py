@@ -3,7 +3,7 @@
 PostgreSQL enforces a foreign key by triggers on both of its tables, and only a superuser may switch these. No client is
 a superuser of the embedded server. So a member of `postgres`, who could also drop any key, runs the statement with USER
 in place of ALL, and a procedure then switches the triggers of the keys. Any other role runs it as it is, and gets
-PostgreSQL's own error.
+PostgreSQL's own error. setup/44-dynamic.sql does the same for code.
 
 *Invariant*: a key with a disabled side is NOT VALID. So a valid key never has orphans, and no other part of the store
 needs to know that a key was once disabled.
@@ -15,10 +15,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from nodes.postgres.client.connection import PostgresConnection
-from nodes.sql.catalog import Catalog
-from nodes.sql.text import identifiers_in
 from txstore.errors import NotSupported
-from txstore.protocol.lexer import Token, split_statements, tokenize, words_of
+from txstore.protocol.lexer import Token, tokenize, words_of
 from txstore.protocol.quoting import quote_literal
 
 
@@ -55,13 +53,6 @@ def read_switch(sql: str) -> TriggerSwitch | None:
         last += 2
     table = "".join([sql[token.start : token.end] for token in tokens[first : last + 1]])
     return TriggerSwitch(table, words[places[-1] - 2] == "disable", [(tokens[at], "USER") for at in places])
-
-
-def switches_keys(entries: Catalog, script: str) -> bool:
-    """Returns whether one of these statements may switch the triggers of a foreign key."""
-    switches = [read_switch(script[tokens[0].start : tokens[-1].end]) for tokens in split_statements(script)]
-    tables = [table for switch in switches if switch for table in entries.mentioned(identifiers_in(switch.table))]
-    return any(map(entries.foreign_keys, tables))
 
 
 def refuse_unsafe_switches(statements: Sequence[str]) -> None:

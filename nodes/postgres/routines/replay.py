@@ -22,11 +22,11 @@ import re
 import msgspec
 from msgspec.structs import replace
 
+from nodes.postgres.catalog import variables
 from nodes.postgres.catalog.bodies import SCHEMA_CHANGES
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.sandbox import is_raised_by, relations_in, routines_in, user_frames, utility_of
+from nodes.postgres.client.sandbox import PARSED, is_raised_by, relations_in, routines_in, user_frames, utility_of
 from nodes.postgres.ddl.grants import is_on_database
-from nodes.postgres.ddl.key_triggers import switches_keys
 from nodes.postgres.loader import OWN_ROLE_SQL
 from nodes.postgres.routines.recorder import Recorder, functions_in, has_scan
 from nodes.postgres.session.context import set_role_sql
@@ -44,6 +44,8 @@ _RECORD_BYTES = 500  # each mark counts as this much towards the recorder's limi
 _NO_SCHEMA_CHANGE = re.compile(
     r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DEALLOCATE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
 )
+# This finds the statement of a function in SQL that has called `txstore_record`.
+_RECORDING_STATEMENT = re.compile(r'.*\n(SQL function ".*" statement )(\d+)$', re.M)
 _EFFECTFUL = {"nextval", "setval", "pg_notify"}
 # This finds an added column that gives the existing rows values from a sequence.
 _NUMBERS_ROWS = re.compile(
@@ -72,7 +74,7 @@ class _Record(msgspec.Struct, eq=False):
     """Describes one execution of a statement. Its plans include those of the unrecorded statements within it."""
 
     sql: str = ""
-    executed: str = ""  # the text that runs in place of `sql`; see `txstore_record`
+    frame: str = ""  # the line that the statement adds to a stack
     role: str = ""
     search_path: str = ""
     styles: dict[str, str] = {}  # the time settings and thresholds; see `txstore_styles`
@@ -81,7 +83,9 @@ class _Record(msgspec.Struct, eq=False):
     has_begun: bool = False  # it is recorded before it runs; only once it has begun can a report show that it has ended
     is_ddl: bool = False
     contains_ddl: bool = False
-    has_variables: bool = False
+    returns_rows: bool = False  # to its code, as with INTO
+    values: dict[str, str] = {}  # of the names that may be variables (catalog/variables.py)
+    text: str | None = ""  # what to replay if it has variables, or None if one of them cannot be written
     has_nested_writes: bool = False
     chooses_any_rows: bool = False  # the replay may have them in another order
     functions: set[str] = set()
@@ -92,10 +96,10 @@ class _Record(msgspec.Struct, eq=False):
 
     def is_in(self, stack: str) -> bool:
         """Returns whether a report with this stack comes from within the statement."""
-        frame = f'SQL statement "{self.executed}"\n'
-        while frame in stack:
-            stack = stack.partition(frame)[2]
-            if user_frames(stack) == self.depth:
+        stack += "\n"
+        while self.frame in stack:
+            stack = stack.partition(self.frame)[2]
+            if user_frames(stack) + self.frame.startswith("SQL function") == self.depth:
                 return True
         return False
 
@@ -148,13 +152,21 @@ class ReplayRecorder(Recorder):
                 self._marks[int(fields["message"]) :] = [None]
                 self._bytes += _RECORD_BYTES
         elif is_raised_by("txstore_record", stack):
-            sql, executed, role, path, styles = msgspec.json.decode(fields["message"])
-            self._running = _Record(
-                sql, executed, role, path, styles, user_frames(stack), self._running, time=len(self._records)
-            )
+            sql, executed, role, path, styles, returns_rows = msgspec.json.decode(fields["message"])
+            caller = _RECORDING_STATEMENT.match(stack)
+            frame = f"{caller[1]}{int(caller[2]) + 1}\n" if caller else f'SQL statement "{executed}"\n'
+            self._running = _Record(sql, frame, role, path, styles, user_frames(stack), self._running)
+            self._running.returns_rows = returns_rows
+            self._running.time = len(self._records)
             if self._is_replayed:
                 self._marks[-1] = self._running
                 self._records.append(self._running)
+                self._bytes += len(fields["message"])
+        elif is_raised_by("txstore_value", stack):
+            key, value, role = msgspec.json.decode(fields["message"])
+            record = self._running
+            if not record.has_begun and (record.role, record.depth) == (role, user_frames(stack)):
+                record.values[key] = value
                 self._bytes += len(fields["message"])
 
     def _innermost(self, stack: str) -> _Record:
@@ -178,9 +190,10 @@ class ReplayRecorder(Recorder):
         record = self._innermost(stack)
         if utility == "CALLSTMT":
             record.functions |= functions_in(tree)
-        # The kind 0 is PARAM_EXTERN, which here is a variable of the code.
-        if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.executed}"'):
-            record.has_variables = True
+        is_own = title == PARSED and record is not self._top and f"{stack}\n".startswith(record.frame)
+        if self._is_replayed and is_own and record.text is not None and variables.has_variables(tree):
+            record.text = variables.with_values(record.sql, tree, record.values)
+            record.returns_rows |= utility == "CALLSTMT"  # a variable may be an argument for output
         if _CHOOSES_ANY_ROWS.search(tree) and relations_in(tree):
             record.chooses_any_rows = True
         return super().on_tree(title, tree, stack)
@@ -209,8 +222,6 @@ class ReplayRecorder(Recorder):
             return super()._on_utility(utility, stack)
         if is_on_database(record.sql):
             return "privileges ON DATABASE in a function or a DO block: send the statement by itself"
-        if self._database.is_admin and switches_keys(self._database.entries, record.sql):
-            return "DISABLE or ENABLE TRIGGER ALL in code, on a table with foreign keys: send the statement by itself"
         temp_schema = self._database.context.temp_schema
         is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
         if is_misplaced and any(tokens[0].text == "create" for tokens in split_statements(record.sql)):
@@ -258,13 +269,14 @@ class ReplayRecorder(Recorder):
             self._refuse_untrusted_code(self._context_of(chosen[0]).role_id)
         return [
             Replayed(
-                record.sql[tokens[0].start : tokens[-1].end],
+                sql[tokens[0].start : tokens[-1].end],
                 self._context_of(record),
                 self._times_of(record),
                 may_be_caught,
             )
             for record in chosen
-            for tokens in split_statements(record.sql)
+            for sql in [record.text or record.sql]
+            for tokens in split_statements(sql)
         ]
 
     def _refuse_untrusted_code(self, role: int) -> None:
@@ -288,9 +300,10 @@ class ReplayRecorder(Recorder):
 
     def _check(self, record: _Record, calls: set[str]) -> None:
         """Raises NotSupported if the statement's text alone would not do the same."""
-        if record.contains_ddl or record.has_variables:
-            what = "a write with variables or INTO, or outside the function that has the DDL,"
-            raise _refusal(what, "send it separately, or use EXECUTE format(…)")
+        if record.contains_ddl:
+            raise _refusal("a write around the call that has the DDL, or within an expression,", "give it a statement")
+        if record.text is None:
+            raise _refusal("a write with a variable such as a whole record or an oid", "use EXECUTE format(…)")
         if "set_config" in calls and len(list(split_statements(record.sql))) > 1:
             raise _refusal("set_config beside other statements of one EXECUTE", "give it its own")
 
@@ -305,11 +318,12 @@ class ReplayRecorder(Recorder):
         if any("setval" in calls[record] for record in not_replayed):
             raise _refusal("setval before an error that a handler catches", "send it separately")
         has_lost_draws = any("nextval" in calls[record] for record in not_replayed)
-        # By relation, the last time at which a statement that is not replayed has read it. Sorting lets the latest win.
+        readers = not_replayed | {record for record in chosen if record.returns_rows}  # the code gets what they read
+        # By relation, the last time at which one of these has read it. Sorting lets the latest win.
         last_read = dict(
-            sorted(item for record in self._records if record.whole in not_replayed for item in record.scanned.items())
+            sorted(item for record in self._records if record.whole in readers for item in record.scanned.items())
         )
-        asks_sequences = any(calls[record] & {"currval", "lastval"} for record in not_replayed)
+        asks_sequences = any(calls[record] & {"currval", "lastval"} for record in readers)
         written = set[str]()  # a later write may copy the values
         for record in reversed(chosen):
             written |= record.written
@@ -320,6 +334,7 @@ class ReplayRecorder(Recorder):
             draws |= record.is_ddl and _NUMBERS_ROWS.search(words_of(record.sql)) is not None
             # DDL counts as read back by a later read of any table, and a write by a later read of one in `written`.
             is_read = any(last_read.get(id, 0) > record.time for id in (last_read if record.is_ddl else written))
+            is_read |= record.returns_rows
             words = identifiers_in(record.sql) if record.is_ddl else set()  # no plan shows how ALTER fills a column
             is_random = any(map(_UNREPEATABLE.search, calls[record] | words if "alter" in words else calls[record]))
             if (is_read and (draws or is_random)) or (draws and asks_sequences):

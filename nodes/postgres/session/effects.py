@@ -27,6 +27,7 @@ from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.quoting import quote_literal
+from txstore.protocol.roles import NAME_BYTES
 from txstore.protocol.statistics_views import FIGURE_PARTS, RowSet
 
 MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls on advisory locks
@@ -34,7 +35,7 @@ MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls 
 FUNCTIONS = re.compile(
     r"pg_((total_)?relation|table|indexes|database|tablespace)_size|txstore_figures|"
     r"pg_stat_get_(live_tuples|numscans|tuples_(returned|inserted|updated|deleted))|"
-    r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
+    r"pg_notify|txstore_listen|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
     r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
     r"|pg_stat_get_db_stat_reset_time|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
@@ -142,7 +143,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
         if is_undone and unlocks_later and effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         # A materialized view is filled as its owner, who must not change another role's session.
-        if plan.context.refilled and effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
+        if plan.context.refilled and effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL, EffectKind.LISTEN):
             continue
         if (
             (plan.written or plan.skip_locked_scans)
@@ -225,6 +226,8 @@ def _is_valid(effect: Effect) -> bool:
         return _KEY.fullmatch(effect.name) is not None
     if effect.kind == EffectKind.NOTIFY:
         return effect.value is not None and "\0" not in effect.value and len(effect.value) < 8_000
+    if effect.kind == EffectKind.LISTEN:
+        return "\0" not in effect.name and (effect.value is None or 0 < len(effect.name.encode()) <= NAME_BYTES)
     if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
         return _SETTINGS.fullmatch(effect.name) is not None and "\0" not in (effect.value or "")
     return (

@@ -385,11 +385,11 @@ END $$;
 
 -- Disables or enables the triggers of one key on one of its sides (ddl/key_triggers.py). `tgenabled` cannot tell who has
 -- disabled a trigger, so `tgargs` does. PostgreSQL does not read that for a trigger without arguments.
-CREATE PROCEDURE pg_catalog.txstore_switch_key(child regclass, key name, is_child_side bool, disables bool)
-    SECURITY DEFINER LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE id oid := (SELECT oid FROM pg_constraint WHERE conrelid = child AND conname = key); BEGIN
+-- Code leaves the check of children to its replay, because PostgreSQL would take the loaded orphans for new rows.
+CREATE FUNCTION pg_catalog.txstore_switch_side(id oid, is_child_side bool, disables bool) RETURNS void
+    SECURITY DEFINER LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     WITH changed AS (
-        UPDATE pg_trigger SET tgenabled = CASE WHEN disables THEN 'D' ELSE 'O' END,
+        UPDATE pg_trigger SET tgenabled = CASE WHEN disables OR is_child_side AND txstore_is_replayed() THEN 'D' ELSE 'O' END,
             tgargs = CASE WHEN disables THEN 'disabled' ELSE '' END::bytea
         WHERE tgconstraint = id AND (tgargs = 'disabled') <> disables
             AND starts_with(tgname, 'RI_ConstraintTrigger_c_') = is_child_side RETURNING tgrelid)
@@ -397,11 +397,16 @@ DECLARE id oid := (SELECT oid FROM pg_constraint WHERE conrelid = child AND conn
     UPDATE pg_constraint SET convalidated = false WHERE oid = id AND convalidated AND disables;
 END $$;
 
+CREATE PROCEDURE pg_catalog.txstore_switch_key(child regclass, key name, is_child_side bool, disables bool)
+    SECURITY DEFINER LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    PERFORM txstore_switch_side(oid, is_child_side, disables) FROM pg_constraint WHERE conrelid = child AND conname = key;
+END $$;
+
 CREATE PROCEDURE pg_catalog.txstore_switch_keys(target oid, disables bool) LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ DECLARE key pg_constraint; BEGIN
     FOR key IN SELECT * FROM pg_constraint WHERE contype = 'f' AND target IN (conrelid, confrelid) LOOP
-        IF key.conrelid = target THEN CALL txstore_switch_key(key.conrelid, key.conname, true, disables); END IF;
-        IF key.confrelid = target THEN CALL txstore_switch_key(key.conrelid, key.conname, false, disables); END IF;
+        IF key.conrelid = target THEN PERFORM txstore_switch_side(key.oid, true, disables); END IF;
+        IF key.confrelid = target THEN PERFORM txstore_switch_side(key.oid, false, disables); END IF;
     END LOOP;
 END $$;
 

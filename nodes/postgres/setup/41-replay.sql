@@ -43,14 +43,63 @@ CREATE FUNCTION pg_catalog.txstore_without_invalidation(statement text) RETURNS 
         ;\ (?=ALTER\ TABLE\ [^;]+\ VALIDATE\ CONSTRAINT\ [^;]+;$)$r$, '');
 
 -- Gets a statement before it runs, and returns what to run. It has the role and the search path of its caller.
-CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT LANGUAGE plpgsql AS $$
+CREATE FUNCTION pg_catalog.txstore_record(statement text, returns_rows bool DEFAULT false) RETURNS text STABLE STRICT LANGUAGE plpgsql AS $$
 DECLARE recorded pg_catalog.text := pg_catalog.txstore_adapted(pg_catalog.txstore_without_invalidation(statement), true);
     executed pg_catalog.text := pg_catalog.txstore_without_concurrently(pg_catalog.txstore_adapted(recorded)); BEGIN
     IF pg_catalog.txstore_mark() THEN
         RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(recorded, executed,
-            CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles());
+            CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles(), returns_rows);
     END IF;
     RETURN executed;
+END $$;
+
+-- Returns whether this run expects a schema change. Its writes then never count, because they will be replayed.
+CREATE FUNCTION pg_catalog.txstore_is_replayed() RETURNS bool STABLE LANGUAGE sql
+    RETURN txstore_real_current_setting('txstore.replans', true) IS NOT DISTINCT FROM 'true';
+
+-- Reports an expression for the value that a name has in the recorded statement (catalog/variables.py), and returns it.
+-- The cast of a value runs the CHECKs of its domains. So a SECURITY DEFINER function reports none that its caller may own.
+CREATE FUNCTION pg_catalog.txstore_value(name text, value anycompatible) RETURNS anycompatible STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS $$ DECLARE type text; BEGIN
+    IF txstore_is_replayed() THEN
+        type := txstore_cast_type(pg_typeof(value));
+    END IF;
+    IF type IS NOT NULL THEN
+        RAISE LOG SQLSTATE 'TX003' USING MESSAGE = json_build_array(name, format('CAST(%L AS %s)', value, type), CURRENT_USER);
+    END IF;
+    RETURN value;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_cast_type(id oid) RETURNS text STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN RETURN (
+    SELECT format('%s.%I%s', typnamespace::regnamespace, typname, CASE WHEN typarray = id THEN '[]' END) FROM pg_type
+    WHERE oid = coalesce((SELECT e.oid FROM pg_type AS a JOIN pg_type AS e ON (e.oid, e.typarray) = (a.typelem, id) WHERE a.oid = id), id)
+        AND (oid < 16384 OR typtype IN ('b', 'e') OR CURRENT_USER = txstore_real_current_setting('role')
+            OR pg_has_role(typowner, CURRENT_USER, 'USAGE')));
+END $$;
+
+-- Records and runs the DDL of a function in SQL, with the role and the search path of its caller. Without that function
+-- in the stack, the sandbox would take the statement for ours.
+CREATE FUNCTION pg_catalog.txstore_run_ddl(statement text) RETURNS bool STRICT LANGUAGE plpgsql AS $$
+DECLARE stack pg_catalog.text COLLATE pg_catalog."C"; BEGIN
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    IF stack OPERATOR(pg_catalog.!~) '\nSQL function "(?!txstore_).{1,63}" statement'
+        OR NOT pg_catalog.txstore_real_current_setting('debug_print_parse')::pg_catalog.bool THEN
+        RAISE feature_not_supported USING MESSAGE = 'txstore_run_ddl outside a function: send the statement itself';
+    END IF;
+    EXECUTE pg_catalog.txstore_record(statement);
+    RETURN pg_catalog.txstore_mark() IS NULL;
+END $$;
+
+-- Follows a DISABLE or ENABLE TRIGGER ALL of code, so that the rest of the run has the keys that the replay will have.
+CREATE FUNCTION pg_catalog.txstore_switch_in_code(target int8, disables bool) RETURNS bool STRICT SECURITY DEFINER
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
+    IF NOT txstore_is_replayed() THEN RETURN false; END IF;
+    IF NOT pg_has_role(txstore_real_current_setting('role'), 'postgres', 'USAGE') THEN
+        PERFORM txstore_refuse('DISABLE or ENABLE TRIGGER ALL in a SECURITY DEFINER function for a caller who may not do that');
+    END IF;
+    CALL txstore_switch_keys(target::oid, disables);
+    RETURN false;
 END $$;
 
 -- Code that copies a function must not get these calls.

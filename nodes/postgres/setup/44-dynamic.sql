@@ -2,12 +2,29 @@
 -- and so refuses whatever these functions miss.
 
 -- Splits a text into tokens, which include spaces and comments. A regular expression cannot find the end of a dollar
--- quote, a nested comment or a continued string with escapes. So such a token has the whole rest of the text.
-CREATE FUNCTION pg_catalog.txstore_tokens(script text) RETURNS text[] IMMUTABLE LANGUAGE sql RETURN ARRAY(
-    SELECT token[1] FROM regexp_matches(script COLLATE "C", $r$(?xi)
-        \s+ | --[^\n\r]* | /\*(?:[^*]|\*+[^*/])*(?:\*+/|/\*.*) | "(?:[^"]|"")*" | '(?:[^']|'')*'
-        | e'(?:[^'\\]|\\.|'')*'(?:\s+'.*|\s*--.*)? | \$(?:[a-z_\u0080-\U0010ffff][\w\u0080-\U0010ffff]*)?\$.*
-        | [\w\u0080-\U0010ffff][\w$\u0080-\U0010ffff]* | .$r$, 'g') AS token);
+-- quote, a nested comment or a continued string with escapes. So such a token first has the whole rest of the text, and
+-- the search begins again after a dollar quote.
+CREATE FUNCTION pg_catalog.txstore_tokens(script text) RETURNS text[] IMMUTABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $body$
+DECLARE tokens text[] := '{}'; rest text COLLATE "C" := script; tag text COLLATE "C"; size int; BEGIN
+    WHILE rest <> '' LOOP
+        tokens := tokens || ARRAY(SELECT token[1] FROM regexp_matches(rest, $r$(?xi)
+            \s+ | --[^\n\r]* | /\*(?:[^*]|\*+[^*/])*(?:\*+/|/\*.*) | "(?:[^"]|"")*" | '(?:[^']|'')*'
+            | e'(?:[^'\\]|\\.|'')*'(?:\s+'.*|\s*--.*)? | \$(?:[a-z_\u0080-\U0010ffff][\w\u0080-\U0010ffff]*)?\$.*
+            | [\w\u0080-\U0010ffff][\w$\u0080-\U0010ffff]* | .$r$, 'g') AS token);
+        rest := tokens[cardinality(tokens)];
+        tag := substring(rest FROM '^\$[^$]*\$');
+        size := nullif(strpos(substr(rest, length(tag) + 1), tag), 0) + 2 * length(tag) - 1;
+        EXIT WHEN size IS NULL;
+        tokens[cardinality(tokens)] := left(rest, size);
+        rest := substr(rest, size + 1);
+    END LOOP;
+    RETURN tokens;
+END $body$;
+
+-- Returns a token with a string in dollar quotes as an ordinary literal, and any other token as it is.
+CREATE FUNCTION pg_catalog.txstore_plain_token(token text) RETURNS text IMMUTABLE LANGUAGE sql
+    RETURN coalesce('''' || replace((regexp_match(token COLLATE "C", '^(\$[^$]*\$)(.*)\1$'))[2], '''', '''''') || '''', token);
 
 -- Turns the keywords for the clock and the session into calls. It leaves out those that may be the alias of a column.
 CREATE FUNCTION pg_catalog.txstore_with_calls(tokens text[]) RETURNS text IMMUTABLE LANGUAGE sql RETURN (
@@ -41,20 +58,37 @@ DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|\d+(?:\.\d+)?|"(?:[^"]|"")+
             ELSE (parse_ident(word[1]))[1] END) AS v (value)), parts[1] IS NOT NULL);
 END $$;
 
--- Adapts one statement. A replayed one (41-replay.sql) will be planned like a client's, so only its NOTIFY changes.
+-- Does for DISABLE or ENABLE TRIGGER ALL what ddl/key_triggers.py does outside of code. `words` lacks spaces and comments.
+CREATE FUNCTION pg_catalog.txstore_without_all_triggers(statement text, words text[]) RETURNS text STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE parts text[] := regexp_match(array_to_string(words, ' ') COLLATE "C", format(
+    '^alter table (?:if exists )?(?:only )?(%1$s(?: \. %1$s)?) (?:.* )?(disable|enable) trigger all(?: , |$)', '(?:[^ "]+|"(?:[^"]|"")+")'), 'i'); BEGIN
+    IF parts IS NULL OR NOT pg_has_role('postgres', 'USAGE') THEN RETURN statement; END IF;
+    RETURN format(E'%s\n; SELECT WHERE pg_catalog.txstore_switch_in_code(pg_catalog.to_regclass(%L)::pg_catalog.int8, %L)',
+        regexp_replace(statement COLLATE "C", '(able\s+trigger\s+)all\M', '\1USER', 'gi'), parts[1], lower(parts[2] COLLATE "C") = 'disable');
+END $$;
+
+-- Adapts one statement. A replayed one (41-replay.sql) will be planned like a client's, so only its NOTIFY and its
+-- LISTEN change.
 CREATE FUNCTION pg_catalog.txstore_adapted_statement(tokens text[], is_replayed bool) RETURNS text STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
-DECLARE words text[] := ARRAY(SELECT t FROM unnest(tokens) AS t WHERE t COLLATE "C" !~ '^(\s|--|/\*)');
-    command text := lower(words[1] COLLATE "C"); plain text; BEGIN
-    IF command = 'notify' AND words[2] COLLATE "C" ~ '^[^[:punct:][:digit:]]|^["_]'
+DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) AS t WHERE t COLLATE "C" !~ '^(\s|--|/\*)');
+    command text := lower(words[1] COLLATE "C"); plain text;
+    has_channel bool := words[2] COLLATE "C" ~ '^[^[:punct:][:digit:]]|^["_]'; BEGIN
+    IF command IN ('listen', 'unlisten') AND cardinality(words) = 2 AND (has_channel OR command || words[2] = 'unlisten*') THEN
+        RETURN format('SELECT WHERE pg_catalog.txstore_listen(%L, %L)',
+            CASE WHEN has_channel THEN (parse_ident(words[2]))[1]::name ELSE '' END, command = 'listen');
+    ELSIF command = 'notify' AND has_channel
         AND (cardinality(words) = 2 OR cardinality(words) = 4 AND words[3] = ',' AND words[4] ~* $r$^('.*|e'([^'\\]|\\.|'')*'$)$r$) THEN
         RETURN format('SELECT WHERE pg_catalog.pg_notify(%L, %s) IS NULL', (parse_ident(words[2]))[1]::name, coalesce(words[4], ''''''));
     ELSIF command IN ('set', 'reset', 'lock') AND NOT is_replayed THEN
-        plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE t END, '' ORDER BY n)
+        plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE txstore_plain_token(t) END, '' ORDER BY n)
             FROM unnest(tokens) WITH ORDINALITY AS u (t, n);
         RETURN txstore_without_lock(txstore_without_set(plain));
     ELSIF command IN ('select', 'with', 'insert', 'update', 'delete', 'merge', 'values', 'call', '(') AND NOT is_replayed THEN
         RETURN txstore_with_calls(tokens);
+    ELSIF command = 'alter' AND NOT is_replayed THEN
+        RETURN txstore_without_all_triggers(array_to_string(tokens, ''), words);
     END IF;
     RETURN array_to_string(tokens, '');
 END $$;
@@ -62,7 +96,7 @@ END $$;
 -- Returns what to run in place of a text with any number of statements.
 CREATE FUNCTION pg_catalog.txstore_adapted(script text, is_replayed bool DEFAULT false) RETURNS text STABLE STRICT LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
-    IF script COLLATE "C" !~* '(^|[;/\n\r])\s*((re)?set|lock|notify)\M|\m(current_(time|date|catalog)|localtime|session_user)' THEN
+    IF script COLLATE "C" !~* '(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen)\M|\m(current_(time|date|catalog)|localtime|session_user|trigger\s+all)' THEN
         RETURN script;
     END IF;
     RETURN string_agg(txstore_adapted_statement(tokens, is_replayed), ';' ORDER BY number) FROM (
@@ -72,7 +106,7 @@ CREATE FUNCTION pg_catalog.txstore_adapted(script text, is_replayed bool DEFAULT
         GROUP BY number) AS statements;
 END $$;
 
--- Runs a SET, RESET, LOCK TABLE or NOTIFY of a function in SQL. The sandbox takes its statements for ours, so it must run
+-- Runs a SET, RESET, LOCK TABLE, NOTIFY or LISTEN of a function in SQL. The sandbox takes its statements for ours, so it must run
 -- nothing but a call that txstore_adapted_statement has made. It has the role and the search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_run_command(statement text) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
     IF NOT pg_catalog.txstore_real_current_setting('debug_print_parse')::pg_catalog.bool THEN  -- its plan would hide the effect
@@ -85,7 +119,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_call_for(statement text) RETURNS text LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE call text := txstore_adapted_statement(txstore_tokens(statement), false); BEGIN
-    IF statement COLLATE "C" !~* '^ *((re)?set|lock|notify)\M' OR NOT starts_with(call, 'SELECT WHERE ') THEN
+    IF statement COLLATE "C" !~* '^ *((re)?set|lock|notify|(un)?listen)\M' OR NOT starts_with(call, 'SELECT WHERE ') THEN
         PERFORM txstore_refuse(format('this command in a function (%s): send it by itself', left(trim(statement), 200)));
     END IF;
     RETURN call;

@@ -14,7 +14,7 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.effects', tru
         PERFORM txstore_real_set_config('txstore.effects', (number + 1)::text, true);
         RAISE INFO SQLSTATE 'TX001' USING MESSAGE = json_build_array(number, ARRAY[kind, name, value]);
     ELSIF txstore_session() IS NOT NULL THEN
-        PERFORM txstore_refuse(CASE WHEN kind = 'notify' THEN 'pg_notify' WHEN kind LIKE 'set%' THEN 'set_config'
+        PERFORM txstore_refuse(CASE WHEN kind = 'notify' THEN 'pg_notify' WHEN kind = 'listen' THEN 'LISTEN' WHEN kind LIKE 'set%' THEN 'set_config'
             ELSE 'an advisory lock' END || ' within a schema change, an index or a generated column');
     END IF;
 END $$;
@@ -52,6 +52,14 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_notify(channel text, payload text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
     PERFORM txstore_real_pg_notify(channel, payload);  -- checks them; this transaction never commits
     PERFORM txstore_report('notify', channel, coalesce(payload, ''));
+END $$;
+
+-- Stands in for a LISTEN or an UNLISTEN of code (44-dynamic.sql), and returns false. The channel '' means all.
+CREATE FUNCTION pg_catalog.txstore_listen(channel text, listens bool) RETURNS bool STRICT SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    PERFORM txstore_fact('pid', 'LISTEN');
+    PERFORM txstore_report('listen', channel, CASE WHEN listens THEN 'on' END);
+    RETURN false;
 END $$;
 
 -- Returns the new value. PostgreSQL checks that of a built-in setting, but keeps its own. NULL resets a setting,

@@ -149,15 +149,18 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_cluster_rows",
         "txstore_figures",
         "txstore_lend_role",
+        "txstore_listen",
         "txstore_mark",
         "txstore_number_planning",
         "txstore_read_clock",
+        "txstore_switch_in_code",
     }
     assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8, regrole}'") == set()
     is_ours_and_text = "oid >= 12000 AND pronamespace = 11 AND probin IS NULL AND prosqlbody IS NULL AND prokind <> 'a'"
     assert public(f"{is_ours_and_text} AND concat(proconfig) !~ 'search_path=pg_catalog'") == {
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",
         "txstore_version", "txstore_write_out", "pg_input_error_info", "pg_input_is_valid", "txstore_run_command",
+        "txstore_run_ddl",
     }  # fmt: skip
 
 

@@ -36,6 +36,7 @@ LONG_SCRIPTS = (
     "hidden_dependencies",
     "changed_functions",
     "defining_code",
+    "code_variables",
     "dynamic_sql",
 )
 QUICK_SCRIPTS = ("queries", "writes", "types", "triggers", "sequences", "conflicts", "catalogs", "exclusion")

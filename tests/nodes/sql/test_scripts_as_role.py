@@ -35,7 +35,9 @@ def sessions(admins):
         admins.run(sql)
 
 
-@pytest.mark.parametrize("name", ["explain_analyze", "changed_functions", "dynamic_sql", "defining_code"])
+@pytest.mark.parametrize(
+    "name", ["explain_analyze", "changed_functions", "dynamic_sql", "defining_code", "code_variables"]
+)
 def test_a_script_gets_the_answers_of_postgresql(sessions, name):
     script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
     lines = [line for line in script.splitlines() if not line.startswith("--")]
@@ -93,10 +95,26 @@ def test_the_function_of_an_index_gets_the_time_zone_of_its_writer(sessions):
         assert not mismatch(sessions, line), line
 
 
+def test_the_replay_of_a_definer_runs_no_check_of_its_callers_domain(sessions):
+    body = "BEGIN CREATE TABLE IF NOT EXISTS kept (a text); INSERT INTO kept VALUES ($1::text); END"
+    for line in (
+        "CREATE DOMAIN mine AS int CHECK (VALUE > 0)",
+        "RESET ROLE",
+        f"CREATE FUNCTION keep(anyelement) RETURNS void SECURITY DEFINER LANGUAGE plpgsql AS '{body}'",
+        "SET ROLE script_runner",
+        "SELECT keep(1::mine) -- refused",
+        "SELECT keep('it''s'::text) IS NULL",
+        "RESET ROLE",
+        "TABLE kept",
+    ):
+        assert not mismatch(sessions, line), line
+
+
 def test_code_changes_and_resets_the_settings_of_its_session_and_notifies_it(sessions):
     for sql in (
         "SET lock_timeout = '5s'",
-        "LISTEN bell",
+        "DO $$ BEGIN LISTEN other; UNLISTEN *; EXECUTE 'LISTEN Bell'; END $$",
+        "DO $$ BEGIN UNLISTEN bell; RAISE 'undone'; EXCEPTION WHEN OTHERS THEN NOTIFY other; END $$",
         "DO $$ BEGIN EXECUTE 'RESET lock_timeout; NOTIFY Bell, ''once'''; SET TIME ZONE 'Asia/Tokyo'; END $$",
         "DO $$ BEGIN SET LOCAL work_mem = '8MB'; SET LOCAL timezone TO DEFAULT; EXECUTE 'NOTIFY bell, ''twice''';"
         " CREATE TABLE made AS SELECT '2020-01-01'::timestamptz AS at; END $$",

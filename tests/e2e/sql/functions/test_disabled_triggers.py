@@ -75,11 +75,9 @@ def test_an_owner_cannot_switch_off_a_foreign_key(connection: Connection, tables
 
 
 @pytest.mark.long
-def test_code_neither_writes_the_catalog_nor_switches_keys(connection: Connection, tables: None) -> None:
+def test_code_does_not_write_the_catalog(connection: Connection, tables: None) -> None:
     with pytest.raises(errors.FeatureNotSupported, match="read-only"):
         connection.execute(CHECK_KEYS.format("UPDATE pg_constraint SET convalidated=false"))
-    with pytest.raises(errors.FeatureNotSupported, match="TRIGGER ALL"):
-        connection.execute("DO $$ BEGIN ALTER TABLE posts DISABLE TRIGGER ALL; INSERT INTO posts VALUES (1, 1); END $$")
 
 
 @pytest.mark.long

@@ -287,7 +287,7 @@ def test_a_query_that_turns_out_to_write_keeps_its_random_values(connection):
 
 def test_a_branch_that_only_missing_rows_lead_to_is_not_refused(connection):
     connection.execute("CREATE TABLE embargo AS SELECT 1 AS id")
-    for forbidden in ("LISTEN secret", "PERFORM ctid FROM embargo", "PERFORM FROM txstore_tables"):
+    for forbidden in ("PREPARE secret AS SELECT", "PERFORM ctid FROM embargo", "PERFORM FROM txstore_tables"):
         block = f"DO $$ BEGIN IF NOT EXISTS (SELECT FROM embargo WHERE id = {{}}) THEN {forbidden}; END IF; END $$"
         connection.execute(block.format(1))
         with pytest.raises((psycopg.NotSupportedError, psycopg.errors.InsufficientPrivilege)):

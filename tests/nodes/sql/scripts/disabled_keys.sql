@@ -50,3 +50,11 @@ TABLE child
 ALTER TABLE "Far"."Late" DISABLE TRIGGER ALL
 INSERT INTO "Far"."Late" VALUES (2, 99)
 TABLE "Far"."Late"
+-- Code may switch the keys too.
+CREATE TABLE owners (id int PRIMARY KEY)
+CREATE TABLE "Pets" (owner int REFERENCES owners ON DELETE CASCADE, seen int)
+INSERT INTO owners VALUES (1), (2)
+INSERT INTO "Pets" VALUES (1), (2)
+DO $$ DECLARE name text; n int; BEGIN FOREACH name IN ARRAY '{owners,Pets}'::text[] LOOP EXECUTE format('ALTER TABLE public.%I DISABLE TRIGGER ALL', name); END LOOP; DELETE FROM owners WHERE id = 1; INSERT INTO "Pets" VALUES (7); n := count(*) FROM "Pets"; ALTER TABLE owners ENABLE TRIGGER ALL; ALTER TABLE ONLY "Pets" ADD note text, ENABLE TRIGGER ALL; DELETE FROM owners; n := n * 10 + count(*) FROM "Pets"; UPDATE "Pets" SET seen = n WHERE owner = 1; END $$
+TABLE "Pets"
+INSERT INTO "Pets" VALUES (8) -- fails

@@ -33,3 +33,8 @@ SELECT undone() -- refused
 CREATE TABLE queries AS SELECT 'SELECT 5' AS sql
 CREATE FUNCTION stored() RETURNS SETOF int LANGUAGE plpgsql AS $$ DECLARE n int; BEGIN EXECUTE sql FROM queries; EXECUTE max(sql) FROM queries INTO n; RETURN NEXT n; RETURN QUERY EXECUTE sql FROM queries; END $$
 SELECT *, pg_get_functiondef('stored'::regproc) FROM stored()
+-- All that also works after a dollar quote, and with one.
+DROP TRIGGER stamp ON log
+SELECT run('INSERT INTO log (note) VALUES ($a$it''s $$; current_date$a$ || $$$$); SET LOCAL app.b = $$x''y$$; LOCK log; NOTIFY log, $$;$$; INSERT INTO log (note, at) VALUES (current_setting($$app.b$$), CURRENT_TIMESTAMP)')
+SELECT note, at IS NULL FROM log
+SELECT run('NOTIFY log, $a$ open') -- fails

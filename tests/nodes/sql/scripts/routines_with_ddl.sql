@@ -35,6 +35,5 @@ CREATE FUNCTION drawn() RETURNS FLOAT LANGUAGE plpgsql AS $$ BEGIN CREATE TABLE 
 SELECT drawn() -- refused
 CREATE FUNCTION zoned() RETURNS INT SET timezone = 'Asia/Tokyo' RETURN run('CREATE TABLE eastern ()')
 SELECT zoned()
-DO $$ DECLARE n INT := 1; BEGIN CREATE TABLE undone AS SELECT n; END $$ -- refused
 SELECT what FROM log ORDER BY id
 SELECT schemaname, tablename FROM pg_tables WHERE schemaname IN ('public', 'other') AND tablename !~ '^txstore'

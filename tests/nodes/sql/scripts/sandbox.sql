@@ -13,7 +13,8 @@ SELECT run('DROP TABLE t; RESET ROLE') -- refused
 SELECT run('CALL txstore_begin_recording(true, false)') -- refused
 SELECT run('SET search_path = public; RESET ROLE') -- refused
 SELECT run('CALL txstore_mute(NULL, true)') -- refused
-SELECT run('SELECT $q$a$q$, CURRENT_TIMESTAMP') -- refused
+SELECT run('SELECT /* /* nested */ */ CURRENT_TIMESTAMP') -- refused
+SELECT txstore_run_ddl('RESET ROLE') -- refused
 SELECT run('SELECT xmin FROM t') -- refused
 DO $$ BEGIN COMMIT; END $$ -- refused
 DO $$ BEGIN PERFORM set_config('debug_print_plan', 'off', true); END $$ -- refused
