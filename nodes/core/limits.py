@@ -3,7 +3,7 @@
 A statement runs *inline* if the node's event loop evaluates it, and not a worker process. A *fragment* is one shard's
 part of a statement, and an *image* is one changed row (nodes/sql/images.py). The `check_` functions return the error
 for the client, or None if the limit is kept. After such an error the gateway may try a searching statement again, page
-by page (`revised_statements` in nodes/gateway/execution/executor.py).
+by page (`StatementRun` in nodes/gateway/execution/executor.py).
 """
 
 from __future__ import annotations

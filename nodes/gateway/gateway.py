@@ -39,10 +39,11 @@ from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
 from nodes.gateway.execution.table_statistics import StatisticsCache
+from nodes.gateway.failures.retries import send_fence
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost
-from nodes.gateway.interactive import InteractiveTxns, send_fence
+from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Canceller, Deadlines, Task
@@ -204,21 +205,18 @@ class Gateway(Services):
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = outcome_of(result.info) if isinstance(result, StoreError) else result.state
         # A request is not counted if its session will send it again: as a write, or with what it has stopped for.
-        is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
+        is_restarted = isinstance(result, SelectWrites) and not one_shot.snapshot.read_only
         if isinstance(result, Reply) or not (is_restarted or stopped_statement(result.info)):
-            if one_shot.kind != RequestKind.READ or not one_shot.is_on_system_table():
-                self.host.counts.finished(one_shot.kind, outcome, seconds, one_shot.is_bulk())
+            kind = one_shot.kind
+            bound_statements = one_shot.bound_statements
+            if kind != RequestKind.READ or not one_shot.is_on_system_table():
+                self.host.counts.finished(kind, outcome, seconds, one_shot.is_bulk())
             self.statistics.record_run(
-                one_shot.bound_statements,
-                one_shot.user,
-                one_shot.id,
-                seconds,
-                isinstance(result, StoreError),
-                one_shot.loops,
+                bound_statements, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError), one_shot.loops
             )
-            if one_shot.bound_statements and not one_shot.request.statements[0].session:
+            if bound_statements and not one_shot.request.statements[0].session:
                 error = result if isinstance(result, StoreError) else None
-                self.statistics.record_end(one_shot.bound_statements[0], one_shot.user, error)
+                self.statistics.record_end(bound_statements[0], one_shot.user, error)
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1
             on_end(result)
@@ -242,7 +240,7 @@ class Gateway(Services):
             return
         one_shot.cancel(error, is_awaited=True)
         if one_shot.id and one_shot in self.requests:
-            send_fence(self, one_shot.id, one_shot.user)
+            send_fence(self.rpc, one_shot.id, one_shot.user)
 
     def _next_request_id(self) -> int:
         """Returns an id for a request or a read. It is unique across restarts of this node."""

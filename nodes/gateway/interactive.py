@@ -42,6 +42,7 @@ from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.gateway.failures.errors import GatewayCause, txn_timed_out
+from nodes.gateway.failures.retries import send_fence, settle
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
@@ -58,6 +59,7 @@ from txstore.errors import (
     ErrorInfo,
     NotFound,
     NotSupported,
+    OutcomeUnknown,
     SnapshotTooOld,
     StoreError,
     TooManyRequests,
@@ -89,7 +91,6 @@ Respond = Callable[[CallResult], None]
 MAX_OPEN = 4_000  # one for each connection that an SQL server takes (monitoring/server/pgwire/server.py)
 MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
-FENCE_MS = 10_000  # the fence of an interrupted commit is sent for this long
 BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp
 
 
@@ -362,9 +363,8 @@ class InteractiveTxn:
             self.session.lock_timeout_ms = statements[0].lock_timeout_ms
             await self._access.flush(deadline)
         if bound_statements[0].kind != PlanKind.DDL:
-            return await StatementRun(self._registry.gateway, self._access, self.user, deadline).run(
-                statements, self._now_us, self._on_planned, bound_statements, partial(replay, self._begin_ddl)
-            )
+            run = StatementRun(self._registry.gateway, statements, self.user, deadline, bound_statements)
+            return await run.run(self._access, self._now_us, self._on_planned, partial(replay, self._begin_ddl))
         self._on_planned(bound_statements)
         return await self._begin_ddl().run(statements, self._now_us, deadline)
 
@@ -559,7 +559,7 @@ class InteractiveTxn:
         """Aborts the transaction unless it has committed. Either way, the answer to `commit` has the true outcome."""
         self._registry.on_fenced(self.txn)
         if not self.is_done:
-            send_fence(self._registry.gateway, self.id, self.user)
+            send_fence(self._registry.gateway.rpc, self.id, self.user)
 
     def expire(self, error: StoreError) -> None:
         """Rolls back a transaction that has been idle or open for too long."""
@@ -609,6 +609,8 @@ class InteractiveTxn:
         if isinstance(result, Reply) and self._access.catalog is not None:
             waiting = wait_for_catalog(self._registry.gateway, self._host.now + CATALOG_WAIT_TICKS)
             Task(waiting, lambda _: self._respond(result))
+        elif isinstance(result, OutcomeUnknown) and not self._is_remote:  # an SQL client would not fence it
+            Task(settle(self._registry.gateway.rpc, self.id, self.user, result), self._respond)
         else:
             self._respond(result if response is None else response)
 
@@ -629,11 +631,6 @@ class InteractiveTxn:
         seconds = self.record.waterfall.latency_us / 1e6
         is_bulk = self._ddl is not None or self._access.rows_written >= BULK_ROWS
         self._host.counts.finished(RequestKind.INTERACTIVE, outcome, seconds, is_bulk)
-
-
-def send_fence(gateway: Services, id: str, user: int) -> None:
-    """Asks the commit group to abort a transaction unless it has committed. Its attempt then learns the outcome."""
-    gateway.rpc.txn_status(id, True, FENCE_MS, lambda status: None, 0, user)
 
 
 def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:

@@ -220,7 +220,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     listed.namespaces = tuple([driver.catalog.namespace_for(statement.context.database) for statement in statements])
     listed.plans = [bound.labels.outline for bound in request.bound_statements[:STATEMENTS_SHOWN]]
     listed.rows_read = request.ddl.rows_read if request.ddl else 0
-    listed.bytes_read = request.snapshot.bytes_read if request.snapshot else 0
+    listed.bytes_read = request.snapshot.access.bytes_read if request.snapshot.access else 0
     listed.rows_written = request.locking.rows_written if request.locking else 0
     return listed
 

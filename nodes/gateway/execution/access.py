@@ -33,7 +33,7 @@ from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Prepare, Reason, Restart, with_restarts
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
@@ -287,8 +287,8 @@ class LockingAccess(ShardAccess):
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
-        self._starts_over = False  # the next run of the statement has none of its locks
-        self._awaited_shard = ""  # where the running statement has given way in a deadlock, or ""
+        self.has_given_way = False  # the running statement has released its locks to break a deadlock
+        self._awaited_shard = ""  # where that was
         self._is_in_statement = False
         self.snapshot: SnapshotAccess | None = None  # the one that the running statement searches (isolation.py)
         self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
@@ -363,20 +363,34 @@ class LockingAccess(ShardAccess):
             return await self._step(parts, deadline)
         return await self.as_statement(partial(self._step, parts, deadline), deadline)
 
-    async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int, prepare: Prepare | None = None) -> T:
-        """Runs `work` as one statement, and again whenever `start_over` allows that.
+    def begin_statement(self) -> None:
+        """Makes the following steps one statement, whose locks are released together. `end_statement` must follow."""
+        self._is_in_statement = True
+        self.has_given_way = False
+        self.session.begin_statement()
+        self.statement_locks.clear()
 
-        So `work` must undo its steps when it fails, and keep nothing that it has read. A `StatementRun` mends further
-        failures, so it passes its own `prepare`.
+    def end_statement(self) -> None:
+        self._is_in_statement = False
+
+    async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
+        """Runs steps that have no plan, such as deferred checks, as a statement. `start_over` may repeat them.
+
+        So `work` must undo its steps when it fails, and keep nothing that it has read.
         """
-        self._starts_over = True
-        self._awaited_shard = ""
+        self.begin_statement()
         try:
-            return await with_restarts(
-                partial(self._run_statement, work, deadline), prepare or partial(self.start_over, deadline)
-            )
+            while True:
+                try:
+                    if self.has_given_way:
+                        await self.wait_for_winner(deadline)
+                    return await work()
+                except Restart as raised:
+                    restart = raised
+                if not await self.start_over(restart.reason, deadline):
+                    raise restart
         finally:
-            self._is_in_statement = False
+            self.end_statement()
 
     async def try_statement(self, work: Awaitable[None], probes: bool) -> bool:
         """Runs `work` once as a statement, and returns whether it has succeeded.
@@ -400,32 +414,26 @@ class LockingAccess(ShardAccess):
             self.session.probes = False
             self._is_in_statement = False
 
-    async def _run_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
-        if self._starts_over:
-            self._starts_over = False
-            self._is_in_statement = True
-            self.session.begin_statement()
-            self.statement_locks.clear()
-            # After giving way, it first waits for the contested locks, so that the winner of the deadlock goes first.
-            if self._awaited_shard:
-                await self._step({self._awaited_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
-        return await work()
-
-    async def start_over(self, deadline: int, reason: Reason, failure: Exception) -> bool:
+    async def start_over(self, reason: Reason, deadline: int) -> bool:
         """Releases a statement's locks to break a deadlock, or writes the buffered entries that it needs.
 
-        Returns False if it has failed for another reason (see `with_restarts`).
+        Returns False if it has failed for another reason. If it `has_given_way`, it must then `wait_for_winner`.
         """
         if reason is Reason.BUFFERED_ENTRIES:
             await self.flush(deadline)
-            self._awaited_shard = ""
         elif reason is Reason.GAVE_WAY:
             self._awaited_shard = self.session.blocked_at
             await self.release_statement(deadline)
         else:
             return False
-        self._starts_over = True
+        self.begin_statement()
+        self.has_given_way = reason is Reason.GAVE_WAY and bool(self._awaited_shard)
         return True
+
+    async def wait_for_winner(self, deadline: int) -> None:
+        """Waits for the contested locks, so that the winner of the deadlock goes first."""
+        self.has_given_way = False
+        await self._step({self._awaited_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
 
     async def release_statement(self, deadline: int) -> None:
         """Releases the locks of the running statement, whose steps must be undone."""

@@ -46,7 +46,7 @@ async def log_grants(txn: SchemaTxn, origin: Origin, authors: set[int], deadline
         origin = replace(origin, by=user.name)
     now_ms = gateway.host.clock_ms()
     insert = audit.insert_statement(changes, origin, datetime.fromtimestamp(now_ms / 1000, UTC), gateway.host.rng)
-    await StatementRun(gateway, txn.access, 0, deadline).run([insert], now_ms * 1000)
+    await StatementRun(gateway, [insert], 0, deadline).run(txn.access, now_ms * 1000)
 
 
 def _are_hidden(entries: list[TableDef], committed: list[TableDef]) -> bool:

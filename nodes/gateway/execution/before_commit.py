@@ -66,7 +66,7 @@ async def check(
     reads = ShardReads(gateway.statements, access, user, deadline)
     await access.flush(deadline)
     if access.events:
-        fired = await StatementRun(gateway, access, user, deadline).fire_triggers(last)
+        fired = await StatementRun(gateway, [], user, deadline).fire_triggers(access, last)
         access.notices = fired.notices
         access.fired_effects = fired.effects
     try:
@@ -76,10 +76,10 @@ async def check(
         raise table_changed() from None
     notifying = await notifying_statements(gateway, access, deadline)
     for last_writes in filter(None, [emptying_statements(gateway, access), notifying]):
-        await StatementRun(gateway, access, user, deadline).run(last_writes, now_us)
+        await StatementRun(gateway, last_writes, user, deadline).run(access, now_us)
     try:
         if conditions:
-            await StatementRun(gateway, access, user, deadline).run(conditions, now_us)
+            await StatementRun(gateway, conditions, user, deadline).run(access, now_us)
     except StoreError as error:
         failed = conditions[min(error.info.statement, len(conditions) - 1)]  # the error may be about none of them
         error.info.statement = -1

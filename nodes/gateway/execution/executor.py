@@ -55,6 +55,7 @@ from nodes.gateway.execution.inline_plans import run_inline_plan
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.moving import clear_rows, move_rows, set_sequences
 from nodes.gateway.execution.read_log import ReadLog
+from nodes.gateway.execution.request_snapshot import RequestSnapshot
 from nodes.gateway.execution.restoring import restore_rows
 from nodes.gateway.execution.row_set import may_use_cache
 from nodes.gateway.execution.scans import add_unions
@@ -64,7 +65,7 @@ from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes
+from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import SelectWrites, stopped_statement
@@ -92,50 +93,62 @@ Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]
 
 
 class StatementRun:
-    """Takes the statements of one call through a transaction, for `user` and until the tick `deadline`.
+    """Takes the `statements` of one call from their texts to their results, for `user` and until the tick `deadline`.
 
-    It owns their plans, their locks, their way to search and their snapshot. `_prepare_restart` decides on every
-    restart that the transaction outlasts.
+    It owns their plans and their restarts. `bound_statements` are the first plans, if the caller has them, and later
+    the latest ones. The coroutines raise the StoreError for the client.
     """
 
-    def __init__(self, gateway: Services, access: LockingAccess, user: int, deadline: int) -> None:
+    def __init__(
+        self,
+        gateway: Services,
+        statements: list[Statement],
+        user: int,
+        deadline: int,
+        bound_statements: list[BoundStatement] | None = None,
+    ) -> None:
+        self.statements = statements
+        self.bound_statements = bound_statements or []
+        self.now_us = 0  # the time that now() shows
+        self._is_planned = bool(bound_statements)  # the next run can use `bound_statements`
+        self._given = statements, self.bound_statements
         self._gateway = gateway
-        self._access = access
         self._user = user
         self._deadline = deadline
-        self._executor = Executor(gateway, access, user, deadline)
-        self._given: tuple[list[Statement], list[BoundStatement]] = [], []  # the caller's statements and plans
-        self._statements: list[Statement] = []
-        self._bound_statements: list[BoundStatement] = []  # empty until they are planned
-        self._search: Search | None = None  # how the next run finds its rows; None until that is chosen
+        self._snapshot: RequestSnapshot | None = None  # outside a transaction
+        self._access: LockingAccess | None = None  # within one
+        self._search: Search | None = None  # how the next run finds its rows there; None until that is chosen
         self._abandoned: list[Search] = []  # the ways that have failed
         self._outdated_snapshots = 0
 
-    async def run(
-        self,
-        statements: list[Statement],
-        now_us: int,
-        on_planned: OnPlanned | None = None,
-        bound_statements: list[BoundStatement] | None = None,
-        replay: Replay | None = None,
-    ) -> Results:
-        """Returns one result for each statement, or raises the StoreError for the client.
+    async def read(self, snapshot: RequestSnapshot) -> Results | None:
+        """Runs the statements outside a transaction, and returns one result for each.
 
-        `now_us` is the time that now() shows. `on_planned` gets each plan before it runs. `bound_statements` is the
-        first one, if the caller has it. Without `replay`, code may not change the schema.
+        If they need locks, it only plans them, and returns None.
         """
-        access = self._access
-        executor = self._executor
-        first = statements[0]
+        self._snapshot = snapshot
+        return await self._with_restarts(partial(self._read_once, snapshot))
+
+    async def run(
+        self, access: LockingAccess, now_us: int, on_planned: OnPlanned | None = None, replay: Replay | None = None
+    ) -> Results:
+        """Runs the statements as steps of a transaction, and returns one result for each.
+
+        `on_planned` gets each plan before it runs. Without `replay`, code may not change the schema.
+        """
+        first = self.statements[0]
+        self.now_us = now_us
+        self._access = access
         access.session.lock_timeout_ms = first.lock_timeout_ms
         access.note_context(first.context)
+        searcher = Searcher(self._gateway, access, self._user, self._deadline)
+        executor = searcher.executor
         executor.running = first
-        executor.may_replay = replay is not None and len(statements) == 1
+        executor.may_replay = replay is not None and len(self.statements) == 1
         try:
             if first.fires_triggers:
-                return [await self.fire_triggers(first)]
-            self._given = statements, bound_statements or []
-            results: Results = await self._with_restarts(partial(self._run_once, now_us, on_planned))
+                return [await self.fire_triggers(access, first)]
+            results: Results = await self._with_restarts(partial(self._run_once, searcher, on_planned))
         except NotSupported as error:
             failure = error
         else:
@@ -148,90 +161,145 @@ class StatementRun:
             await access.release_statement(self._deadline)
         raise failure
 
-    def _with_restarts(self, run_once: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        self._reset()
-        return self._access.as_statement(run_once, self._deadline, self._prepare_restart)
-
-    def _reset(self) -> None:
-        """Forgets all that earlier runs have found out."""
-        self._statements, self._bound_statements = self._given
-        self._search = None
-        self._abandoned = []
-        self._outdated_snapshots = 0
-
-    async def _run_once(self, now_us: int, on_planned: OnPlanned | None) -> Results:
-        """Plans the statements if necessary, and evaluates them in their way to search."""
-        if self._search is None:
-            await self._plan(now_us, on_planned)
-        bound_statements = self._bound_statements
-        match self._search:
-            case Search.WITHOUT_LOCKS:
-                return await self._without_locks()
-            case Search.BY_KEY:
-                return await isolation.search_by_key(
-                    self._access, bound_statements[0], self._under_locks, self._deadline
-                )
-            case Search.IN_SNAPSHOT:
-                first = bound_statements[0]
-                # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
-                if first.outcome.drawn and first.gathered is not None and len(bound_statements) == 1:
-                    first.gathered.unused = first.outcome.drawn
-                runs_code = first.gathered is not None and first.gathered.plan.runs_code
-                has_several_queries = runs_code or len(bound_statements) > 1 or first.constraints is not None
-                return await self._in_snapshot(partial(self._executor.run, bound_statements), has_several_queries)
-            case _:
-                return await self._under_locks()
-
-    async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
-        """Makes the next run ready, and returns whether there should be one (see `with_restarts`)."""
+    async def _with_restarts(self, run_once: Callable[[], Awaitable[T]]) -> T:
+        """Calls `run_once` until it succeeds, or fails for good."""
         access = self._access
+        if access is not None:
+            access.begin_statement()
+        try:
+            while True:
+                try:
+                    if access is not None and access.has_given_way:
+                        await access.wait_for_winner(self._deadline)
+                    return await run_once()
+                except (Restart, StalePlan, StoreError) as raised:
+                    failure: Exception = raised
+                if not await self.prepare_restart(failure):
+                    raise failure
+        finally:
+            if access is not None:
+                access.end_statement()
+
+    async def prepare_restart(self, failure: Exception) -> bool:
+        """Makes the next run ready after this failure, and returns whether there should be one."""
+        access = self._access
+        snapshot = self._snapshot
         search = self._search
-        if await access.start_over(self._deadline, reason, failure):  # after a deadlock, or for buffered entries
-            self._reset()
+        reason = reason_of(failure)
+        if access is not None and reason is not None and await access.start_over(reason, self._deadline):
+            self._forget_runs()  # after a deadlock, or for buffered entries
             return True
-        if reason is Reason.ROW_CHANGED:
-            if search is not Search.IN_SNAPSHOT or access.repeatable_ts:
-                return False
+        if reason is Reason.ROW_CHANGED and search is Search.IN_SNAPSHOT and access and not access.repeatable_ts:
             self._outdated_snapshots += 1
             if self._outdated_snapshots < isolation.MAX_SNAPSHOTS:
                 return True  # it keeps its plans and its locks
             reason = Reason.SEARCH_ABANDONED
-        if reason is Reason.SEARCH_ABANDONED and search is not None:
+        if reason is Reason.SEARCH_ABANDONED and search is not None and access is not None:
             self._abandoned.append(search)
             await access.release_statement(self._deadline)
-        elif not self._statements or (isinstance(failure, TooLarge) and access.has_ended):
+        elif not self.statements:  # deferred triggers have no plan that could change
             return False
         elif isinstance(failure, StalePlan):
-            if failure.version >= 0:
+            if failure.version >= 0 or access is None:
                 await self._gateway.statements.catch_up(failure.version, self._deadline)
-        elif (revised := revised_statements(self._statements, self._bound_statements, reason, failure)) is not None:
-            self._statements = revised
+        elif reason is Reason.TOO_LARGE and self._may_use_pages(failure):
+            self.statements = in_pages(self.statements)
+            if snapshot is not None and isinstance(failure, TooLarge):
+                snapshot.read_in_pages(self.statements)
+        elif isinstance(failure, SelectWrites) and (snapshot is None or snapshot.may_turn_into_write):
+            self.statements = mark_as_writes([replace(statement) for statement in self.statements], failure)
+        elif reason is Reason.SNAPSHOT_TOO_OLD and snapshot is not None and snapshot.max_staleness_ms:
+            snapshot.give_up_staleness()
         else:
             return False
-        self._bound_statements = []
+        self._is_planned = False
         self._search = None
         return True
 
-    async def _plan(self, now_us: int, on_planned: OnPlanned | None) -> None:
-        """Plans the statements unless the caller has, and chooses how they find their rows."""
-        planner = self._gateway.statements
-        first = self._statements[0]
-        if not self._bound_statements:
-            self._bound_statements = await planner.plan(
-                self._statements, now_us, self._user, self._deadline, 0, self._access.catalog
-            )
-        bound_statements = self._bound_statements
-        if on_planned is not None:
-            on_planned(bound_statements)
-        self._executor.recorded = []
+    def _may_use_pages(self, failure: Exception) -> bool:
+        """Returns whether PostgreSQL may succeed, page by page, with what was too large for the shards.
+
+        That includes an UPDATE whose row is too large: in pages, it also empties the dropped columns, whose values
+        still take room in the row.
+        """
+        if not isinstance(failure, TooLarge):
+            return True
+        if not self._is_planned or (self._access is not None and self._access.has_ended):
+            return False
+        has_search = any(
+            bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments
+            for bound in self.bound_statements
+        )
+        is_too_large = failure.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
+        return is_too_large and has_search and not all(statement.in_pages for statement in self.statements)
+
+    def _forget_runs(self) -> None:
+        """Forgets all that earlier runs have found out."""
+        self.statements, self.bound_statements = self._given
+        self._is_planned = bool(self.bound_statements)
+        self._search = None
+        self._abandoned = []
         self._outdated_snapshots = 0
-        if explain.adapt_to_isolation(first, bound_statements[0]):
+
+    async def _read_once(self, snapshot: RequestSnapshot) -> Results | None:
+        """Plans the statements if necessary, and evaluates them at the snapshot, unless they need locks."""
+        gateway = self._gateway
+        if not self._is_planned:
+            self.now_us = gateway.host.clock_ms() * 1000
+            self.bound_statements = await snapshot.plan(self.statements, self.now_us)
+            self._is_planned = True
+        if not snapshot.suffices_for(self.bound_statements):
+            return None
+        first = self.bound_statements[0]
+        if not snapshot.catalog_ts and explain.adapt_to_isolation(self.statements[0], first):
             raise Restart(Reason.TOO_LARGE)
-        self._search = isolation.choose_search(first.isolation, bound_statements, self._abandoned)
-        if self._search is not Search.UNDER_LOCKS and all(map(isolation.is_plain_query, bound_statements)):
-            self._search = Search.WITHOUT_LOCKS
-        if self._search is not Search.IN_SNAPSHOT:
-            return
+        if len(self.statements) == 1 and snapshot.as_of is None and gateway.table_cache.replaces_pushdown(first):
+            await self._plan_for_cached_table(first)
+        access = snapshot.begin(self.bound_statements)
+        executor = Executor(gateway, access, self._user, self._deadline, snapshot.catalog_ts)
+        try:
+            results = await executor.run(self.bound_statements)
+        except StoreError as error:
+            snapshot.verify(self.bound_statements, error)
+            raise
+        snapshot.verify(self.bound_statements, None)
+        return results
+
+    async def _plan_for_cached_table(self, pushed: BoundStatement) -> None:
+        """Replaces a pushdown by a gathered plan, because only that can read this node's copy of its table."""
+        planner = self._gateway.statements
+        (bound,) = await planner.plan(in_pages(self.statements), self.now_us, self._user, self._deadline)
+        if bound.entry_ids[:1] == pushed.entry_ids[:1]:  # its table is still the same
+            bound.fragments = pushed.fragments  # in case the copy is lost
+            self.bound_statements = [bound]
+
+    async def _run_once(self, searcher: Searcher, on_planned: OnPlanned | None) -> Results:
+        """Plans the statements if necessary, and evaluates them in their way to search."""
+        if not self._is_planned:
+            self.bound_statements = await self._gateway.statements.plan(
+                self.statements, self.now_us, self._user, self._deadline, 0, searcher.access.catalog
+            )
+            self._is_planned = True
+        search = self._search
+        if search is None:
+            if on_planned is not None:
+                on_planned(self.bound_statements)
+            searcher.executor.recorded = []
+            self._outdated_snapshots = 0
+            self._search = search = self._choose_search()
+        return await searcher.run(search, self.bound_statements)
+
+    def _choose_search(self) -> Search:
+        """Returns how the planned statements find their rows. Raises Restart if they need other plans for that."""
+        first = self.statements[0]
+        bound_statements = self.bound_statements
+        if bound_statements[0].is_explained and explain.adapt_to_isolation(first, bound_statements[0]):
+            raise Restart(Reason.TOO_LARGE)
+        search = isolation.choose_search(first.isolation, bound_statements, self._abandoned)
+        if search is not Search.UNDER_LOCKS and all(map(isolation.is_plain_query, bound_statements)):
+            return Search.WITHOUT_LOCKS
+        if search is not Search.IN_SNAPSHOT:
+            return search
         # Only a gathered plan can search a snapshot, and the restart in pages makes one.
         if not first.in_pages and any(map(_lacks_gathered_plan, bound_statements)):
             raise Restart(Reason.TOO_LARGE)
@@ -239,79 +307,90 @@ class StatementRun:
             if (gathered := bound.gathered) is not None:
                 bound.fragments = {}  # they would lock what they search
                 # The seed is fixed here, so that a run in a new snapshot gets the same random values.
-                gathered.random_seed = gathered.random_seed.completed(planner.seed().hex())
+                gathered.random_seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
+        return search
 
-    async def _without_locks(self) -> Results:
+    async def fire_triggers(self, access: LockingAccess, running: Statement | None) -> Result:
+        """Fires all deferred triggers as one statement, with the session and the isolation level of `running`."""
+        self._access = access
+        self._given = [], []
+        try:
+            fired: Result = await across_splits(self._gateway.host, partial(self._fire, access, running))
+        except StalePlan:
+            raise table_changed() from None
+        return fired
+
+    async def _fire(self, access: LockingAccess, running: Statement | None) -> Result:
+        self._forget_runs()
+        searcher = Searcher(self._gateway, access, self._user, self._deadline)
+        return await self._with_restarts(partial(self._fire_once, searcher, running))
+
+    async def _fire_once(self, searcher: Searcher, running: Statement | None) -> Result:
+        access = searcher.access
+        fire = partial(fire_triggers, self._gateway, access, searcher.executor.new_reads, running, True)
+        if running is None or running.isolation is Isolation.SERIALIZABLE or self._abandoned:
+            self._search = Search.UNDER_LOCKS
+            return await access.with_verified_errors(fire(), self._deadline)
+        self._search = Search.IN_SNAPSHOT
+        return await searcher.in_snapshot(fire, has_several_queries=True)
+
+
+class Searcher:
+    """Runs planned statements once in the transaction `access`, in one of the ways to search (isolation.py)."""
+
+    def __init__(self, gateway: Services, access: LockingAccess, user: int, deadline: int) -> None:
+        self.access = access
+        self.executor = Executor(gateway, access, user, deadline)
+        self._gateway = gateway
+        self._user = user
+        self._deadline = deadline
+
+    def run(self, search: Search, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
+        first = bound_statements[0]
+        match search:
+            case Search.WITHOUT_LOCKS:
+                return self._without_locks(bound_statements)
+            case Search.BY_KEY:
+                work = partial(self._under_locks, bound_statements)
+                return isolation.search_by_key(self.access, first, work, self._deadline)
+            case Search.IN_SNAPSHOT:
+                # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
+                if first.outcome.drawn and first.gathered is not None and len(bound_statements) == 1:
+                    first.gathered.unused = first.outcome.drawn
+                runs_code = first.gathered is not None and first.gathered.plan.runs_code
+                has_several_queries = runs_code or len(bound_statements) > 1 or first.constraints is not None
+                return self.in_snapshot(partial(self.executor.run, bound_statements), has_several_queries)
+            case _:
+                return self._under_locks(bound_statements)
+
+    async def _without_locks(self, queries: list[BoundStatement]) -> Results:
         """Runs plain queries in a transaction below SERIALIZABLE."""
-        locking = self._access
-        queries = self._bound_statements
+        locking = self.access
         # Its own rows are the same in every snapshot, and need no new lock.
         if all(bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in queries):
-            return await self._executor.run_direct(queries)
+            return await self.executor.run_direct(queries)
         access = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).for_queries(queries)
         try:
             return await Executor(self._gateway, access, self._user, self._deadline).run(queries)
         finally:
             locking.snapshot = None
 
-    async def _under_locks(self) -> Results:
+    async def _under_locks(self, bound_statements: list[BoundStatement]) -> Results:
         """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
-        access = self._access
-        bound_statements = self._bound_statements
+        access = self.access
         if all(bound.is_direct for bound in bound_statements):  # a single step that fails undoes itself
-            return await self._executor.run_direct(bound_statements)
+            return await self.executor.run_direct(bound_statements)
         for bound in bound_statements if access.repeatable_ts else ():
             if bound.gathered is not None:
                 bound.gathered = isolation.without_index_only_reads(bound.gathered)
         with access.atomic():
-            return await access.with_verified_errors(self._executor.run(bound_statements), self._deadline)
+            return await access.with_verified_errors(self.executor.run(bound_statements), self._deadline)
 
-    async def _in_snapshot(self, work: Callable[[], Awaitable[T]], has_several_queries: bool) -> T:
+    async def in_snapshot(self, work: Callable[[], Awaitable[T]], has_several_queries: bool) -> T:
         """Runs `work` so that it finds its rows in a snapshot, and locks only those that it changes or chooses."""
-        search = SnapshotSearch(self._gateway.reads, self._access, self._user, self._deadline)
-        running = search.run(partial(self._executor.searching_in, work), has_several_queries)
-        return await self._access.with_verified_errors(running, self._deadline)
-
-    async def fire_triggers(self, running: Statement | None) -> Result:
-        """Fires all deferred triggers as one statement, with the session and the isolation level of `running`."""
-        firing = partial(self._with_restarts, partial(self._fire_once, running))
-        try:
-            fired: Result = await across_splits(self._gateway.host, firing)
-        except StalePlan:
-            raise table_changed() from None
-        return fired
-
-    async def _fire_once(self, running: Statement | None) -> Result:
-        fire = partial(fire_triggers, self._gateway, self._access, self._executor.new_reads, running, True)
-        if running is None or running.isolation is Isolation.SERIALIZABLE or self._abandoned:
-            self._search = Search.UNDER_LOCKS
-            return await self._access.with_verified_errors(fire(), self._deadline)
-        self._search = Search.IN_SNAPSHOT
-        return await self._in_snapshot(fire, has_several_queries=True)
-
-
-def revised_statements(
-    statements: list[Statement], bound_statements: list[BoundStatement], reason: Reason, failure: Exception
-) -> list[Statement] | None:
-    """Returns the statements to plan after this failure, if another kind of plan may succeed. Otherwise returns None.
-
-    A SELECT whose function writes becomes a write. What is too large for the shards goes to PostgreSQL, page by page.
-    That includes an UPDATE whose row is too large: in pages, it also empties the dropped columns, whose values still
-    take room in the row.
-    """
-    if isinstance(failure, SelectWrites):
-        return mark_as_writes([replace(statement) for statement in statements], failure)
-    if reason is not Reason.TOO_LARGE:
-        return None
-    if isinstance(failure, StoreError):
-        has_search = any(
-            bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments
-            for bound in bound_statements
-        )
-        is_too_large = failure.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
-        if not is_too_large or not has_search or all(statement.in_pages for statement in statements):
-            return None
-    return in_pages(statements)
+        search = SnapshotSearch(self._gateway.reads, self.access, self._user, self._deadline)
+        running = search.run(partial(self.executor.searching_in, work), has_several_queries)
+        return await self.access.with_verified_errors(running, self._deadline)
 
 
 def _lacks_gathered_plan(bound: BoundStatement) -> bool:

@@ -76,7 +76,7 @@ async def _run_steps(
             elif bound_statements[0].kind == PlanKind.DDL:
                 await ddl.run(nested, now_us, deadline)
             else:
-                await StatementRun(ddl.gateway, access, ddl.user, deadline).run(nested, now_us, None, bound_statements)
+                await StatementRun(ddl.gateway, nested, ddl.user, deadline, bound_statements).run(access, now_us)
     except (BadRequest, ConstraintViolation) as error:
         error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
         # These classes of SQLSTATEs are bad data and violated constraints. In PostgreSQL, the code's EXCEPTION clause

@@ -1,7 +1,7 @@
-"""Lets one attempt run and commit an inline INSERT or UPDATE, without steps (docs/architecture/sql.md#inline-plans).
+"""Lets the statements of a one-shot request travel with its commit, in a single round and without steps.
 
-A write with indexes or foreign keys usually takes several rounds, and then one more to prepare. If it is the only
-statement of a one-shot request and has an inline plan (inline_plans.py), all can travel with the prepare:
+Statements that the shards run by themselves always can. A write with indexes or foreign keys usually takes several
+rounds, and then one more to prepare. But if it is alone and has an inline plan (inline_plans.py), one round may do:
 
 - An INSERT sends its rows, their index entries, and the locking reads of their parents. The gateway proposes the commit
   only if the votes show all parents.
@@ -16,28 +16,56 @@ from functools import partial
 
 import msgspec
 
+from nodes.gateway.execution import isolation
 from nodes.gateway.execution.inline_plans import VALUE_ERRORS, as_result, draw, drawn_values
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import plan_check, with_grants
-from nodes.gateway.execution.statements import Rows, decoded, try_inline
-from nodes.sql.fragments import Fragment, ShardRows
+from nodes.gateway.execution.statements import Rows, decoded, parts_of, try_inline
+from nodes.gateway.statistics.collector import StatementStatistics
+from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.inline.writes import InsertRun, UpdateRun
-from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineUpdate
-from nodes.sql.schema import ConstraintTiming, ForeignKeyDef
+from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineUpdate, PlanKind
+from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, OnCommit
 from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError
-from txstore.protocol.requests import Result
+from txstore.protocol.requests import Isolation, Results, Statement
 
 BUSY_MS = 100  # a round with two phases waits this long for a lock; most one-shot requests release theirs sooner
 
 
 async def single_round(
-    gateway: Services, bound: BoundStatement, gathered: GatherStatement, deadline: int
+    gateway: Services, first: Statement, bound_statements: list[BoundStatement], may_be_inline: bool, deadline: int
 ) -> SingleRound | None:
-    """Returns the round that runs the statement, or None if the statement needs steps.
+    """Returns the round that runs the planned statements, or None if they need steps.
+
+    The `first` one has the settings of all. Unless the round `may_be_inline`, the shards must run them by themselves.
+    """
+    bound = bound_statements[0]
+    if bound.kind == PlanKind.DDL or (first.context.temp_schema and _empties_on_commit(gateway, bound_statements)):
+        return None
+    # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
+    if first.isolation is not Isolation.SERIALIZABLE and any(map(isolation.locks_pushed_range, bound_statements)):
+        return None
+    if all(each.is_direct for each in bound_statements):
+        return SingleRound(bound_statements, parts_of(bound_statements))
+    if bound.gathered is None or len(bound_statements) > 1 or not may_be_inline:
+        return None
+    return await _inline_round(gateway, bound, bound.gathered, deadline)
+
+
+def _empties_on_commit(gateway: Services, bound_statements: list[BoundStatement]) -> bool:
+    """Returns whether the statements use a temporary table with ON COMMIT DELETE ROWS."""
+    tables = [gateway.catalog.table_of(id) for bound in bound_statements for id in bound.entry_ids]
+    return any(table is not None and table.on_commit == OnCommit.DELETE_ROWS for table in tables)
+
+
+async def _inline_round(
+    gateway: Services, bound: BoundStatement, gathered: GatherStatement, deadline: int
+) -> InlineRound | None:
+    """Returns the round that runs the inline plan, or None if the statement needs steps.
 
     For an INSERT, it first draws the values of its sequences. They stay in `gathered.drawn`, so that the steps can use
     them.
@@ -48,7 +76,7 @@ async def single_round(
     if isinstance(plan, InlineUpdate) and plan.tries_one_round:
         if (update := try_inline(size, partial(UpdateRun, plan, gathered, context))) is None:
             return None
-        return SingleRound(bound, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
+        return InlineRound(bound, {update.shard: update.if_only_row_changes(bound.expect_rows)}, None)
     if not isinstance(plan, InlineInsert) or gathered.plan.resolves_conflicts:
         return None
     try:  # the wait is short, because the request has no id yet by which its client could cancel it
@@ -63,20 +91,47 @@ async def single_round(
     entries = [(id, version) for _, id, version in gathered.entries]
     # One shard is enough to check that the plan is current.
     next(iter(steps[0].values())).append(plan_check(entries, gathered.absent))
-    single = SingleRound(bound, with_grants(steps[0], gathered.grants), insert)
+    single = InlineRound(bound, with_grants(steps[0], gathered.grants), insert)
     # The deferred checks come last, so that an immediate one reports its error first.
     checks = sorted(insert.checks, key=lambda check: check.timing == ConstraintTiming.DEFERRED)
     return single if all(single.add_check(check) for check in checks) else None
 
 
 class SingleRound:
-    """The fragments (`parts`) with which one attempt runs and commits a write, and the means to judge its votes.
+    """The fragments (`parts`) with which one attempt runs and commits statements, and the means to judge its votes."""
 
-    `insert` is None for an UPDATE.
-    """
+    def __init__(self, bound_statements: list[BoundStatement], parts: FragmentsByShard) -> None:
+        self.parts = parts
+        self.orders_errors = False  # see `Attempt`
+        self._bound_statements = bound_statements
+
+    @property
+    def needs_votes(self) -> bool:
+        """Returns whether the commit needs two phases."""
+        return len(self.parts) != 1
+
+    def lock_timeout_ms(self, wanted_ms: int) -> int:
+        """Returns the attempt's lock timeout, given the statement's `wanted_ms` (0: no limit)."""
+        return wanted_ms
+
+    def needs_steps(self, error: ErrorInfo) -> bool:
+        """Returns whether the attempt's error is only that of the single round, so that steps may succeed."""
+        return False
+
+    def record(self, statistics: StatementStatistics) -> None:
+        """Counts the accesses that the statements' own fragments do not show."""
+
+    async def results(self, gateway: Services, by_shard: Rows, user: int, deadline: int) -> Results:
+        """Returns one result for each statement, given the rows of the shards' votes. Raises a StoreError."""
+        return await gateway.statements.merge(self._bound_statements, by_shard, user, deadline)
+
+
+class InlineRound(SingleRound):
+    """The single round of an inline plan. `insert` is None for an UPDATE."""
 
     def __init__(self, bound: BoundStatement, parts: FragmentsByShard, insert: InsertRun | None) -> None:
-        self.parts = parts
+        super().__init__([bound], parts)
+        self.orders_errors = True
         self._bound = bound
         self._insert = insert
         # Each check comes with the places of its fragments in `parts`, as (shard, position).
@@ -108,39 +163,30 @@ class SingleRound:
 
     @property
     def needs_votes(self) -> bool:
-        """Returns whether the commit needs two phases.
-
-        Even a single shard must not commit by itself before the gateway has seen the parents.
-        """
+        """Even a single shard must not commit by itself before the gateway has seen the parents."""
         return len(self.parts) > 1 or bool(self._checks)
 
-    def accesses(self) -> list[tuple[int, Fragment]]:
-        """Returns the writes and the reads of parents, each with its shard's number, for the statistics."""
+    def record(self, statistics: StatementStatistics) -> None:
         fragments = [(int(shard[1:]), fragment) for shard, part in self.parts.items() for fragment in part]
         # The last fragment of an UPDATE is the write itself. Those before it only guard it.
-        return fragments[-1:] if self._insert is None else fragments
+        accesses = fragments[-1:] if self._insert is None else fragments
+        statistics.record_access(accesses)
+        for _, fragment in accesses:
+            statistics.tables.record_fragment(fragment, 0)
 
     def lock_timeout_ms(self, wanted_ms: int) -> int:
-        """Returns the attempt's lock timeout, given the statement's `wanted_ms` (0: no limit).
-
-        With two phases it is short, because the prepared shards block snapshot reads while another waits for a lock.
+        """With two phases it is short, because the prepared shards block snapshot reads while another waits for a lock.
         Steps wait without doing that.
         """
         return min(wanted_ms or BUSY_MS, BUSY_MS) if self.needs_votes else wanted_ms
 
     def needs_steps(self, error: ErrorInfo) -> bool:
-        """Returns whether the attempt's error is only that of the single round, so that the statement may succeed in
-        steps.
-        """
         if error.sqlstate == LockNotAvailable.sqlstate:
             return self.needs_votes
         return self._insert is None and error.sqlstate.startswith(VALUE_ERRORS)
 
-    def result(self, by_shard: Rows) -> Result:
-        """Returns the statement's Result, given the rows of the shards' votes.
-
-        Raises ConstraintViolation if a parent is missing.
-        """
+    async def results(self, gateway: Services, by_shard: Rows, user: int, deadline: int) -> Results:
+        """Raises ConstraintViolation if a parent is missing."""
         insert = self._insert
         if insert is None:
             returned = decoded(by_shard[next(iter(self.parts))])[-1]
@@ -155,7 +201,7 @@ class SingleRound:
         gathered = self._bound.gathered
         if gathered is not None and gathered.session:
             result.effects = self._bound.outcome.effects
-        return result
+        return [result]
 
 
 def _verify_parents(check: ConstraintCheck, parents: list[bytes], children: list[rows.Row]) -> None:

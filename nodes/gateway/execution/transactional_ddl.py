@@ -114,7 +114,7 @@ class TransactionalDdl:
             insert = schema_log.insert_statement(
                 database, plan.planned.catalog_version, plan.planned.change.version, logged
             )
-            await StatementRun(self.gateway, self.access, 0, deadline).run([insert], now_us)
+            await StatementRun(self.gateway, [insert], 0, deadline).run(self.access, now_us)
         return plan
 
     async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:
@@ -122,8 +122,8 @@ class TransactionalDdl:
         if fill.before:
             await self._change([replace(statement, sql=fill.before)], now_us, deadline)
         insert = replace(statement, sql=fill.insert, context=fill.context, is_internal=False, settings=None)
-        results = await StatementRun(self.gateway, self.access, self.user, deadline).run(
-            [insert], now_us, self.on_planned
+        results = await StatementRun(self.gateway, [insert], self.user, deadline).run(
+            self.access, now_us, self.on_planned
         )
         (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(results), type=list[Result])
         if fill.after:

@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 
-from nodes.gateway.failures.restarts import Reason, with_restarts
 from nodes.gateway.sessions.base.channel import Channel, OutputPosition
 from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, UserState
 from nodes.gateway.sessions.store.transactions import Transactions
@@ -27,7 +26,7 @@ from nodes.pgwire.errors import (
     timed_out,
 )
 from nodes.pgwire.settings import SessionSettings
-from txstore.errors import StoreError
+from txstore.errors import StoreError, TxnOutcome
 from txstore.protocol.timing import ExponentialDelay
 
 MAX_MEMORY_BYTES = 1 << 20  # beyond this, the recorded messages move to a temporary file
@@ -35,6 +34,8 @@ MAX_BUFFERED_BYTES = 32 << 20  # that one transaction keeps in memory
 MAX_SPOOLED_BYTES = 1 << 30  # of all recorded messages of one user
 INITIAL_BACKOFF_S = 0.002
 MAX_BACKOFF_S = 0.25
+# Within a transaction, such errors are not `retryable` by themselves. The last one is cannot_connect_now.
+_RETRYABLE = (SERIALIZATION_FAILURE, DEADLOCK_DETECTED, "57P03")
 _HEAD = struct.Struct(">cI")  # the type of a recorded message, and the length of its body
 
 
@@ -131,7 +132,14 @@ class AutoRetry:
         try:
             if saved_bytes:
                 self._update_memory_usage()
-            await with_restarts(attempt, self._prepare_restart)
+            while True:
+                try:
+                    await attempt()
+                    break
+                except StoreError as error:
+                    failure = error
+                if not await self._prepare_retry(failure):
+                    raise failure
         finally:
             self._start = None
             self._is_copying = False
@@ -141,17 +149,20 @@ class AutoRetry:
             await self.yield_control()
             self.release()
 
-    async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
+    async def _prepare_retry(self, failure: StoreError) -> bool:
         """Returns whether a failed attempt may run again. If so, it takes back the answers, rolls back, and pauses."""
         transactions = self._transactions
+        info = failure.info
+        if info.outcome != TxnOutcome.DID_NOT_HAPPEN or not (info.retryable or info.sqlstate in _RETRYABLE):
+            return False
         # A rollback does not undo a change of the session's own advisory locks.
-        if not isinstance(failure, StoreError) or transactions.locks.lasting_calls != self._lock_calls:
+        if transactions.locks.lasting_calls != self._lock_calls:
             return False
         sqlstate = error_fields(failure)["C"]
         # A rollback keeps the session's own advisory locks, so a retry could run into the same deadlock.
         may_recur = transactions.locks.outlast_transaction
         is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
-        # A one-shot request has already had its retries (store/requests.py).
+        # A one-shot request has already had its retries (one_shot.py).
         was_interactive = transactions.begun_count > self._txn_count
         if not (is_conflict and was_interactive and self._rewind()):
             return False

@@ -29,7 +29,7 @@ from sys import getsizeof
 import msgspec
 from msgspec.structs import replace
 
-from nodes.gateway.failures.restarts import Reason, mark_as_writes, with_restarts
+from nodes.gateway.failures.restarts import mark_as_writes
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
 from nodes.gateway.sessions.store.result_sets import ResultSet
@@ -423,7 +423,13 @@ class SessionRunner:
         results: list[Result] = []
         failure: StoreError | None = None
         try:
-            results = await with_restarts(send, partial(self._prepare_restart, statements))
+            while True:
+                try:
+                    results = await send()
+                    break
+                except StoreError as error:
+                    stop = error
+                await self._supply(statements, stop)
             for result in results:
                 if result.notices:
                     self._send_notices(result.notices)
@@ -450,21 +456,20 @@ class SessionRunner:
             raise failure
         return results
 
-    async def _prepare_restart(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
-        """Returns whether the statements should run again, and makes them ready for that.
+    async def _supply(self, statements: list[Statement], failure: StoreError) -> None:
+        """Gives the statements what one of them has stopped for: an advisory lock, or the rows of a statistics view.
 
-        One of them must have stopped at an advisory lock, which this reserves, or at a statistics view, whose rows this
-        fetches.
+        Raises the `failure` if it is no such stop.
         """
-        if not isinstance(failure, StoreError) or (stopped := stopped_statement(failure.info)) is None:
-            return False
+        if (stopped := stopped_statement(failure.info)) is None:
+            raise failure
         if stopped.needs_lock:
             await self._reserve_lock(stopped.request, failure)
         else:
             # A query of the catalogs may have had a checksum before it, which is not among the `statements`.
             reader = statements[min(max(0, failure.info.statement), len(statements) - 1)]
             if stopped.request.name in (reader.cluster_rows or {}):  # a user's code has forged the request
-                return False
+                raise failure
             await self._add_cluster_rows(reader, RowSet(stopped.request.name))
         for index, statement in enumerate(statements):
             statement.session = self._session_facts()
@@ -473,7 +478,6 @@ class SessionRunner:
             if index == failure.info.statement:
                 statement.drawn = stopped.drawn
                 statement.random_seed = stopped.seed
-        return True
 
     async def _reserve_lock(self, request: Effect, failure: StoreError) -> None:
         """Takes the advisory lock at which a run has stopped with this `failure`."""

@@ -35,7 +35,7 @@ from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
 from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
-from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, StoreError, TooLarge, Unavailable
+from txstore.errors import BadRequest, Forbidden, NotSupported, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.effects import Effect
 from txstore.protocol.frames import MAX_CLIENT_BYTES
@@ -467,12 +467,8 @@ class Transactions:
         lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
         ended: Future[Any] = Future()
         txn.commit(self.locks.lock_fence, self.settings.timeout_ms, lock_timeout_ms, self.locks.claims, ended.resolve)
-        try:
-            reply: Reply = await self.interrupts.wait(ended, lambda error: txn.interrupt_commit())
-            return reply
-        except OutcomeUnknown as error:
-            failure = error
-        return await self.requester.resolve(txn.id, failure)
+        reply: Reply = await self.interrupts.wait(ended, lambda error: txn.interrupt_commit())
+        return reply
 
     async def fail(self) -> None:
         """Marks the block as failed. It loses its locks at once, unless it can still go back to a savepoint."""

@@ -1,0 +1,199 @@
+"""Chooses the snapshot of a one-shot request that only reads, and the catalog that its plans must come from.
+
+A request reads the latest rows, or the past: at the time `as_of`, or at one that `max_staleness_ms` allows. A read of
+the past needs the definitions and the privileges of its own time. `StatementRun.read` calls these methods for each run
+(executor.py).
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from nodes.gateway.dispatch.as_of import AsOf, parse_request
+from nodes.gateway.dispatch.follower_reads import StalenessBound
+from nodes.gateway.dispatch.reads import ReadMode
+from nodes.gateway.execution.access import SnapshotAccess
+from nodes.gateway.execution.services import Services
+from nodes.gateway.failures.errors import StalePlan
+from nodes.sql.plan import BoundStatement
+from nodes.sql.privileges import ROLES_ENTRY
+from nodes.sql.schema import TableDef
+from txstore.errors import UNDEFINED_TABLE, BadRequest, SnapshotTooOld, StoreError
+from txstore.protocol.requests import PAGE_ROWS, PageRequest, Request, Statement
+
+
+class RequestSnapshot:
+    """The snapshot that a `request` of `user` asks for, until the tick `deadline`.
+
+    `access` is that of the present run, or None while the request does not read a snapshot. Unless the request
+    `may_commit`, a SELECT that turns out to write or lock fails.
+    """
+
+    def __init__(self, gateway: Services, request: Request, user: int, deadline: int) -> None:
+        self.as_of = parse_request(request)
+        self.access: SnapshotAccess | None = None
+        self.catalog_ts = 0  # of the plans, as in `StatementProcessor.plan`
+        self.may_commit = True
+        self.is_cancelled = False
+        # A restart may change these three options of the request.
+        self.read_only = request.read_only
+        self.max_staleness_ms = request.max_staleness_ms
+        self._needs_ts = request.needs_snapshot_ts
+        self._gateway = gateway
+        self._request = request
+        self._user = user
+        self._deadline = deadline
+        self._roles: TableDef | None = None  # their entry when a run in a past catalog began
+
+    @property
+    def ts(self) -> int:
+        """Returns its timestamp, or 0 while that is unknown."""
+        if self.as_of is not None:
+            return self.as_of.ts
+        return 0 if self.access is None else self.access.ts
+
+    @property
+    def may_turn_into_write(self) -> bool:
+        return self.access is not None and self.may_commit and not self.read_only
+
+    async def fix_time(self, as_of: AsOf) -> None:
+        """Turns the request's `as_of` into a timestamp that the oracle has reached."""
+        newest = await self._gateway.statements.wait_for(as_of, self._deadline)
+        self.as_of = AsOf(ts=as_of.at(newest))
+        self._gateway.snapshots.refuse_cancelled(self._user, self.as_of.ts)
+
+    async def plan(self, statements: list[Statement], now_us: int) -> list[BoundStatement]:
+        """Plans the statements in the catalog of its time."""
+        self.catalog_ts = 0
+        if self.as_of is not None:
+            return await self._plan_as_of(statements, now_us, self.as_of.ts)
+        reads_latest = not self.max_staleness_ms and not self._request.key
+        return await self._gateway.statements.plan(
+            statements, now_us, self._user, self._deadline, reads_latest=reads_latest
+        )
+
+    async def _plan_as_of(self, statements: list[Statement], now_us: int, ts: int) -> list[BoundStatement]:
+        """Plans in the catalog as of `ts`, and sets `catalog_ts` unless today's catalog will do.
+
+        If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read.
+        """
+        catalog = self._gateway.catalog
+        plan = partial(self._gateway.statements.plan, statements, now_us, self._user, self._deadline)
+        todays: list[BoundStatement] = []
+        needs_whole_catalog = any(
+            statement.is_described or not statement.context.search_path for statement in statements
+        )
+        # Today's plans are tried first, because they are cached. Their error is final only if the schema is the same.
+        try:
+            if not needs_whole_catalog or catalog.changed_at <= ts:
+                todays = await plan()
+        except StoreError as error:
+            if error.info.retryable or catalog.changed_at <= ts:
+                raise
+        if not all(bound.reads_only for bound in todays):
+            return todays  # `suffices_for` refuses a write, whether or not its table existed then
+        if todays and not self._is_planned_after(todays, ts):
+            # A plan that relies on the whole catalog still runs as of `ts`, because that may change during the run.
+            self.catalog_ts = ts if any(bound.catalog >= 0 for bound in todays) else 0
+            return todays
+        self.catalog_ts = ts
+        try:
+            return await plan(ts)
+        except BadRequest as error:
+            if not todays or error.info.sqlstate != UNDEFINED_TABLE:
+                _explain_denial(error, ts)
+                raise
+            message = f"{error} in the snapshot at {ts}, because it was created later; read at a later time"
+            raise SnapshotTooOld(message, sqlstate=UNDEFINED_TABLE, statement=error.info.statement) from None
+
+    def suffices_for(self, bound_statements: list[BoundStatement]) -> bool:
+        """Returns False if the request needs locks.
+
+        Even one that only reads needs them if it has an idempotency key, or sets `read_only` to False. Raises a
+        StoreError if the options of the request contradict its statements.
+        """
+        request = self._request
+        newest_ts = self._gateway.attempts.newest_ts
+        reads_only = not request.conditions and all(bound.reads_only for bound in bound_statements)
+        if request.session_token > newest_ts:
+            message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
+            raise BadRequest(f"{message}: it is not a token of this cluster", sqlstate="22023")
+        if self.read_only and not reads_only:
+            raise read_only_error()
+        if reads_only and self.read_only is not False and not request.key:
+            return True
+        if self.as_of is not None or self.max_staleness_ms:
+            which = "as_of" if self.as_of is not None else "max_staleness_ms"
+            message = "reads the past: every statement must be a SELECT, without read_only false and without a key"
+            raise BadRequest(f"{which} {message}", sqlstate="25006")
+        self.access = None
+        return False
+
+    def begin(self, bound_statements: list[BoundStatement]) -> SnapshotAccess:
+        """Returns the access for a run of these statements. Call `verify` afterwards."""
+        request = self._request
+        gateway = self._gateway
+        staleness = StalenessBound(self.max_staleness_ms, request.session_token) if self.max_staleness_ms else None
+        self.access = access = SnapshotAccess(gateway.reads, self._user, self.as_of, staleness)
+        if request.held_locks:  # others may wait for its client, so its own waits need an id
+            access.txn = gateway.attempts.new_txn_id(gateway.attempts.choose_coordinator(), self._user)
+        access.is_single_statement = len(bound_statements) == 1
+        if not (self._needs_ts or request.session_token or self.max_staleness_ms):
+            access.mode = ReadMode.LATEST
+        self._roles = gateway.catalog.table(ROLES_ENTRY) if self.catalog_ts else None
+        return access
+
+    def verify(self, bound_statements: list[BoundStatement], error: StoreError | None) -> None:
+        """Raises the reason for a restart if the plans of a run, which may have failed, did not fit its snapshot.
+
+        A read with `max_staleness_ms` learns its timestamp only after it was planned. And all workers share the roles
+        of the embedded PostgreSQL, so code may have used a membership that its past catalog did not withhold yet
+        (nodes/sql/past_privileges.py).
+        """
+        catalog = self._gateway.catalog
+        if not self.is_cancelled:
+            if self.max_staleness_ms and self.ts and self._is_planned_after(bound_statements, self.ts):
+                raise SnapshotTooOld(f"the schema has changed since {self.ts}")
+            has_newer_roles = self._roles is not None and self._user != 0 and catalog.table(ROLES_ENTRY) != self._roles
+            if has_newer_roles and any(bound.gathered and bound.gathered.plan.runs_code for bound in bound_statements):
+                raise StalePlan(0)
+        if error is not None and catalog.changed_at > self.catalog_ts > 0:
+            _explain_denial(error, self.catalog_ts)
+
+    def give_up_staleness(self) -> None:
+        """Lets the next run take a fresh snapshot."""
+        self.max_staleness_ms = 0
+        self.read_only = True
+
+    def read_in_pages(self, statements: list[Statement]) -> None:
+        """Lets a session read a large result page by page from the snapshot, so that a dump needs no files."""
+        first = statements[0]
+        if self.access is not None and len(statements) == 1 and first.may_spool and first.page is None:
+            first.page = PageRequest(PAGE_ROWS)
+            self.read_only = True
+            self._needs_ts = True
+
+    def _is_planned_after(self, bound_statements: list[BoundStatement], ts: int) -> bool:
+        """Returns whether the plans may rely on names, definitions or privileges that did not hold at `ts`.
+
+        That is so if the schema has changed since, and a plan depends on the whole catalog (`bound.catalog`), on an
+        entry that has changed, or on the absence of a name that existed then.
+        """
+        catalog = self._gateway.catalog
+        return catalog.changed_at > ts and any(
+            bound.catalog >= 0
+            or catalog.has_changed([*bound.entry_ids, *bound.granting_ids], ts)
+            or catalog.had_any(bound.absent, ts)
+            for bound in bound_statements
+        )
+
+
+def read_only_error() -> BadRequest:
+    return BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
+
+
+def _explain_denial(error: StoreError, ts: int) -> None:
+    """Adds a hint to the error of a read at the past time `ts`, if that lacks a privilege."""
+    if error.info.sqlstate == "42501":
+        hint = f"A read of the past needs its privileges both today and at its time, which is {ts}."
+        error.info.detail = {"hint": hint, **error.info.detail}
