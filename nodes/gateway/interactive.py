@@ -36,7 +36,6 @@ from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.effects import has_last_writes
 from nodes.gateway.execution.executor import StatementRun
-from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
@@ -51,7 +50,7 @@ from nodes.recorders.passwords import without_password
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
-from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.prepare import add_options, refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
     BadRequest,
@@ -191,8 +190,18 @@ class InteractiveTxn:
         attempt = self._registry.attempts.running.get(self.txn)
         return self.session.state != SessionState.DONE if attempt is None else attempt.may_be_withdrawn
 
-    def run(self, statements: list[Statement], timeout_ms: int, held_locks: list[str], callback: Respond) -> None:
-        """Runs the statements atomically, and answers with their results."""
+    def run(
+        self,
+        statements: list[Statement],
+        timeout_ms: int,
+        held_locks: list[str],
+        callback: Respond,
+        planned: BoundStatement | None = None,
+    ) -> None:
+        """Runs the statements atomically, and answers with their results.
+
+        The short path has `planned` its only statement, in the node's catalog and for READ COMMITTED.
+        """
         if not self._begin_call(held_locks, callback):
             return
         try:
@@ -211,7 +220,7 @@ class InteractiveTxn:
             statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
             if not statement.is_internal:
                 self._context = statement.context
-        running = self._run(statements, begun_us, deadline_after(self._host.now, timeout_ms))
+        running = self._run(statements, planned, begun_us, deadline_after(self._host.now, timeout_ms))
         self._task = Task(running, partial(self._on_executed, begun_us))
 
     def report_wait(self, held_locks: list[str], wait: NamedLockWait | None) -> bool:
@@ -280,60 +289,28 @@ class InteractiveTxn:
 
     def note_query(self, sql: str, query: BoundStatement, begun_us: int) -> None:
         """Records a query that has run beside the transaction, for the trace and the list of running work."""
-        self._note_text(sql, query.caller.database)
+        # The text still has its comments, which may be statements with a password.
+        self.last = [without_password(sql[:STATEMENT_CHARACTERS])]
+        self.record.add_statement(self.last[0], query.caller.database)
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
 
-    def _note_text(self, sql: str, database: str) -> None:
-        """Records a text of the short path. It still has its comments, which may be statements with a password."""
-        self.last = [without_password(sql[:STATEMENT_CHARACTERS])]
-        self.record.add_statement(self.last[0], database)
-
-    def may_run_known(self, bound: BoundStatement) -> bool:
-        """Returns whether `run_known` takes this statement under READ COMMITTED.
-
-        It takes a write, or a read of rows that the transaction itself has written on one shard.
-        """
-        if self.is_done or self.is_busy or self._is_failed or self._access.catalog is not None:
-            return False
-        if not bound.reads_only:
-            return self._registry.gateway.host.disk_outage is None
-        fragments = list(bound.fragments.values())
-        return bound.is_direct and len(fragments) == 1 and self._access.own_rows.cover(fragments[0])
-
-    def run_known(self, step: StepRun, context: StatementContext, timeout_ms: int, callback: Respond) -> None:
-        """Runs a known statement (execution/known_steps.py) as a call of an SQL session that has no advisory locks.
-
-        `callback` gets no results, because `step` has them.
-        """
-        if not self._begin_call([], callback):
-            return
-        self.may_idle = True
-        self._context = context
-        self._note_text(step.sql, context.database)
-        self._on_planned([step.bound])
-        begun_us = self._host.env.clock_us()
-        self.record.waterfall.begin(TimingKind.STATEMENT, step.bound.text, begun_us)
-        on_done = partial(self._on_known_done, step, begun_us)
-        self._task = Task(step.run(self._access, deadline_after(self._host.now, timeout_ms)), on_done)
-
-    def _on_known_done(self, step: StepRun, begun_us: int, error: StoreError | None) -> None:
-        # The step has declined. The session runs the statement again in the general way, which records it.
-        has_declined = step.rows is None and error is None
-        if has_declined:
-            self._registry.gateway.statistics.current.pop(self.txn, None)
-            self.record.remove_last_statement()
-        self._on_executed(begun_us, error or [], has_declined)
-
-    async def _run(self, statements: list[Statement], begun_us: int, deadline: int) -> Results:
+    async def _run(
+        self, statements: list[Statement], planned: BoundStatement | None, begun_us: int, deadline: int
+    ) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
         if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
-        bound_statements = await gateway.statements.plan(
-            statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest
-        )
+        if planned is not None and self._access.catalog is None:
+            gateway.statements.authorizer.assign_roles(statements, self.user)
+            add_options(planned, statements[0])
+            bound_statements = [planned]
+        else:
+            bound_statements = await gateway.statements.plan(
+                statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest
+            )
         self.record.waterfall.on_planned(text_of(bound_statements), self._host.env.clock_us() - begun_us)
         if reads_latest:
             return await self._run_planned(statements, bound_statements, deadline)
@@ -384,7 +361,7 @@ class InteractiveTxn:
         if self._is_remote and bound_statements:
             self._last_bound = bound_statements[0]
 
-    def _on_executed(self, begun_us: int, results: Results | StoreError, has_declined: bool = False) -> None:
+    def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """Counts the statements of a call, and answers it.
 
         An error marks the transaction as failed, so that only a rollback may follow. A `StoppedStatement` does not.
@@ -400,8 +377,7 @@ class InteractiveTxn:
                 self.record.waterfall.wait_for_advisory_lock(now_us)
             self._respond(results)  # the statement is undone; its session provides what it lacks, and sends it again
             return
-        if not has_declined:
-            self.record.waterfall.end(now_us)
+        self.record.waterfall.end(now_us)
         seconds = (now_us - begun_us) / 1e6
         statistics.record_run(
             bound_statements, self.user, self.id, seconds, isinstance(results, StoreError), self.loops

@@ -177,12 +177,6 @@ class AttemptRecord:
         else:
             self.omitted += 1
 
-    def remove_last_statement(self) -> None:
-        if self.omitted:
-            self.omitted -= 1
-        else:
-            self.statements.pop()
-
     def add_plans(self, bound_statements: list[BoundStatement]) -> None:
         """Records the plans of the statements that were added last."""
         # `first` is the position of the first of these statements. Those that were omitted get no plan.

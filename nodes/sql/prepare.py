@@ -298,6 +298,25 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     bound = binder.bind(
         number, statement.params, shards, statement.expect_rows, now_us, statement.as_text, statement.statement_us
     )
+    add_options(bound, statement)
+    if statement.page is not None or statement.in_pages:
+        _choose_paging(statement, bound)
+    # The caller knows the user, and refuses these uses (`check_reserved_table`, `refuse_locks_on_system_tables`).
+    for name in binder.plan.changed:
+        if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
+            bound.reserved_table = name
+    for name, _, _ in binder.plan.entries:
+        if name in COORDINATION_TABLES and not statement.is_internal:
+            bound.unlockable_table = name
+        if name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal):
+            bound.reserved_table = name
+        if statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
+            bound.reserved_table = name
+    return bound
+
+
+def add_options(bound: BoundStatement, statement: Statement) -> None:
+    """Adds what the request and the session of the `statement` say about it to its `bound` plan."""
     if bound.gathered is not None:
         bound.gathered.statement_us = statement.statement_us
         bound.gathered.session = statement.session
@@ -316,20 +335,6 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     bound.as_text = statement.as_text
     bound.caller = caller_of(statement)
     bound.from_json = statement.from_json and not statement.as_text
-    if statement.page is not None or statement.in_pages:
-        _choose_paging(statement, bound)
-    # The caller knows the user, and refuses these uses (`check_reserved_table`, `refuse_locks_on_system_tables`).
-    for name in binder.plan.changed:
-        if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
-            bound.reserved_table = name
-    for name, _, _ in binder.plan.entries:
-        if name in COORDINATION_TABLES and not statement.is_internal:
-            bound.unlockable_table = name
-        if name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal):
-            bound.reserved_table = name
-        if statement.is_restore:  # JUDGE_UNDO changes no table, but reads without asking for privileges
-            bound.reserved_table = name
-    return bound
 
 
 def caller_of(statement: Statement) -> Caller:

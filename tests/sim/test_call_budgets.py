@@ -25,14 +25,20 @@ from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
 
 BY_KEY = "SELECT id, email, name FROM customers WHERE id = {0} LIMIT 21"
 PREPARED = BY_KEY.format("$1")
-EXECUTIONS = {row: bind(str(row).encode()) + describe("P") + execute() + SYNC for row in ROWS}
 BY_UNIQUE = "SELECT id, email, name FROM customers WHERE email = 'c{0}' LIMIT 21"
 JOIN = """SELECT l.id, o.total, c.name FROM lines l JOIN orders o ON l.order_id = o.id
 JOIN customers c ON o.customer_id = c.id WHERE l.order_id = {0}"""
 NEWEST = "SELECT o.id, c.name FROM orders o JOIN customers c ON o.customer_id = c.id ORDER BY o.code DESC LIMIT 3"
 UPDATE = "UPDATE orders SET total = total + 1 WHERE id = {0}"
+PREPARED_UPDATE = UPDATE.format("$1")
 SAVE = "UPDATE orders SET code = 'o{0}', total = 5, customer_id = {0} WHERE id = {0}"
 INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
+NAMES = {PREPARED: "read", PREPARED_UPDATE: "update"}
+EXECUTIONS = {
+    (text, row): bind(str(row).encode(), statement=name) + describe("P") + execute() + SYNC
+    for text, name in NAMES.items()
+    for row in ROWS
+}
 
 # Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
@@ -41,11 +47,12 @@ BUDGETS = {
     "read by a unique column": (960, [BY_UNIQUE]),
     "join by keys": (1_220, [JOIN]),
     "first rows of an index": (1_810, [NEWEST]),
-    "update by key": (1_280, [UPDATE]),
-    "save()": (1_310, [SAVE]),
+    "update by key": (1_260, [UPDATE]),
+    "save()": (1_290, [SAVE]),
     "insert": (4_070, [INSERT]),
-    "transfer on one shard": (2_480, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_170, [BY_KEY, UPDATE, INSERT]),
+    "transfer on one shard": (2_590, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "prepared updates in a block": (2_590, [PREPARED_UPDATE, PREPARED_UPDATE]),
+    "transaction of three": (6_120, [BY_KEY, UPDATE, INSERT]),
 }
 
 
@@ -53,7 +60,9 @@ BUDGETS = {
 def session() -> Iterator[SimSession]:
     grant = "GRANT SELECT, INSERT, UPDATE ON customers, orders, lines TO app"
     with lockstep(*SCHEMA, roles_sql(), grant, shards=6) as cluster:
-        yield SimServer(cluster).connect()
+        session = SimServer(cluster).connect()
+        session.run(*[parse(text, name) for text, name in NAMES.items()], SYNC)
+        yield session
 
 
 @contextmanager
@@ -76,14 +85,13 @@ def counting_calls() -> Iterator[Counter[str]]:
 
 def run(session: SimSession, texts: list[str], row: int) -> None:
     for text in texts if len(texts) == 1 else ["BEGIN", *texts, "COMMIT"]:
-        session.send(EXECUTIONS[row] if text == PREPARED else text.format(row))
+        session.send(EXECUTIONS.get((text, row)) or text.format(row))
         session.wait()
 
 
 @pytest.mark.parametrize("case", BUDGETS)
 def test_a_statement_stays_within_its_budget_of_calls(session: SimSession, case: str) -> None:
     budget, texts = BUDGETS[case]
-    session.run(parse(PREPARED), SYNC)
     for row in ROWS:  # makes the plans
         run(session, texts, row)
     with session.server.cluster.without_ticks(), counting_calls() as calls:

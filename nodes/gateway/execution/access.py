@@ -392,28 +392,6 @@ class LockingAccess(ShardAccess):
         finally:
             self.end_statement()
 
-    async def try_statement(self, work: Awaitable[None], probes: bool) -> bool:
-        """Runs `work` once as a statement, and returns whether it has succeeded.
-
-        If it fails for any reason, its steps are undone, and the caller must `release_statement`. With `probes`, a step
-        does not wait for the lock of a key that has no committed row, such as one that another transaction is
-        inserting. It fails instead (see `Execute`).
-        """
-        self._is_in_statement = True
-        self.session.begin_statement()
-        self.session.probes = probes
-        self.savepoint(_STATEMENT_SAVEPOINT)
-        try:
-            await work
-            return True
-        except StalePlan, StoreError, Restart:
-            self.rollback_to(_STATEMENT_SAVEPOINT)
-            return False
-        finally:
-            del self.session.savepoints[_STATEMENT_SAVEPOINT]
-            self.session.probes = False
-            self._is_in_statement = False
-
     async def start_over(self, reason: Reason, deadline: int) -> bool:
         """Releases a statement's locks to break a deadlock, or writes the buffered entries that it needs.
 

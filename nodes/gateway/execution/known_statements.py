@@ -2,7 +2,7 @@
 
 This is the gateway's part of the *short path* of SQL sessions (docs/architecture/sql.md#short-path). For a *known*
 statement, all that does not depend on its values is ready: the role, the plan, and the description of the rows. The
-shards still check the plan and the grants. known_steps.py runs those that need a transaction.
+shards still check the plan and the grants. One that needs a transaction gets only its plan from here.
 
 A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
 as `… WHERE id = 7` and `… WHERE id = 8`.
@@ -17,10 +17,8 @@ from typing import Any
 
 from nodes.core.limits import may_run_inline
 from nodes.gateway.dispatch.reads import ReadMode, Rows
-from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.inline_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
-from nodes.gateway.execution.isolation import Search
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, must_check_grants, parts_of
@@ -42,7 +40,7 @@ from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
 from txstore.protocol.lexer import PADDING
-from txstore.protocol.requests import Isolation, Statement, StatementContext, TxnState, Value
+from txstore.protocol.requests import Statement, StatementContext, TxnState, Value
 from txstore.protocol.roles import NAME_BYTES
 
 KNOWN_BYTES = 64 << 20
@@ -233,9 +231,7 @@ class KnownStatements:
 
 
 def _is_short(bound: BoundStatement) -> bool:
-    """Returns whether the short path can run the statement: a read or a single write of users' tables, which needs no
-    worker.
-    """
+    """Returns whether the short path takes the statement: it uses only users' tables, and needs no worker."""
     if (
         bound.kind not in (PlanKind.SELECT, PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
         or bound.is_explained
@@ -245,8 +241,6 @@ def _is_short(bound: BoundStatement) -> bool:
     # Shard 0 is the catalog's.
     if bound.reserved_table or bound.unlockable_table or 0 in bound.fragments:
         return False
-    if not bound.reads_only and not is_single_write(bound):
-        return False
     if bound.gathered is None:
         return bound.is_direct and all(
             may_run_inline([fragment]) and fragment.tables for fragment in bound.fragments.values()
@@ -255,17 +249,6 @@ def _is_short(bound: BoundStatement) -> bool:
     if plan.inline_plan is None or plan.runs_code or plan.has_effects:
         return False
     return not bound.reads_only or (isinstance(plan.inline_plan, InlineSelect) and not plan.sequences)
-
-
-def is_single_write(bound: BoundStatement) -> bool:
-    """Returns whether the statement only adds rows, or changes or locks one row by its key.
-
-    That may depend on its values.
-    """
-    if bound.gathered is None and len(bound.fragments) != 1:
-        return False
-    search = isolation.choose_search(Isolation.READ_COMMITTED, [bound], [])
-    return search is Search.UNDER_LOCKS or (search is Search.BY_KEY and isolation.named_keys(bound) == 1)
 
 
 class ReadRun:

@@ -22,6 +22,7 @@ FIRST_PAUSE_MS = 5  # the pause between two tries doubles from this up to MAX_PA
 MAX_PAUSE_MS = 250
 FENCE_MS = 10_000  # the fence of an interrupted commit is sent for this long
 SETTLE_MS = 1_000  # after its own time, a commit has this long to learn its outcome
+SETTLED = "settled"  # marks the error of a commit that was fenced after its outcome had stayed unknown
 _LASTING = (TooManyRequests, DiskFull)  # other work of the user must end first, or somebody must make room
 
 
@@ -59,5 +60,6 @@ async def settle(rpc: RpcClient, id: str, user: int, unknown: StoreError) -> Rep
     if status.state == TxnState.COMMITTED:
         return Reply(id, TxnState.COMMITTED, status.commit_ts, 1, [], [], results_lost=True)
     if status.state == TxnState.ABORTED:
-        raise Unavailable("the commit got no answer in time; it was fenced, and did not happen", transaction=id)
+        message = "the commit got no answer in time; it was fenced, and did not happen"
+        raise Unavailable(message, transaction=id, detail={SETTLED: True})
     raise OutcomeUnknown(str(unknown), transaction=id)

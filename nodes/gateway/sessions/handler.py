@@ -17,7 +17,6 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SHOWN_CHARACTERS, SqlSession
@@ -75,7 +74,7 @@ class ProtocolHandler:
             run = None if self._has_executed or self._is_skipping or self._has_declined else self._short_path.find()
             if run is not None:
                 self._begin_statement()
-                if isinstance(run, StepRun):
+                if isinstance(run, Portal):
                     await self._guarded(self._answer_step(run))
                 else:
                     self._has_declined = not await self._short_path.answer(run)
@@ -84,8 +83,13 @@ class ProtocolHandler:
             elif not await self._process_message():
                 return
 
-    async def _answer_step(self, step: StepRun) -> None:
-        self._has_declined = not await self._short_path.answer_step(step)
+    async def _answer_step(self, portal: Portal) -> None:
+        """Runs a statement of a block that the short path has planned, and answers all its messages."""
+        is_prepared = self._short_path.accept(portal)
+        portal.rows = rows = await self._session.execute(portal)
+        if is_prepared and self._short_path.describes:
+            self._send_columns(rows.columns, portal.formats)
+        self._complete(rows, await self._send_rows(rows, portal.formats if is_prepared else None))
 
     def _begin_statement(self) -> None:
         """Starts the timeouts of a statement, and forgets an old request to cancel, unless the short path has done
@@ -223,8 +227,10 @@ class ProtocolHandler:
                 session, Portal(PreparedStatement(command, []), [], is_autocommit=is_autocommit)
             )
             row_count = await self._send_rows(rows)
-            # The commit comes before the last CommandComplete, because it may still fail.
-            await (self._end_implicit_block() if is_last else session.retries.yield_control())
+            if not is_last:
+                await session.retries.yield_control()
+            elif session.transactions.block is not None:  # its commit may still fail, so CommandComplete waits for it
+                await self._end_implicit_block()
             self._complete(rows, row_count)
 
     def _can_batch(self, parsed: tuple[SqlCommand, ...]) -> bool:

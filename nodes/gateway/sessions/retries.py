@@ -256,4 +256,5 @@ class AutoRetry:
 
     def release(self) -> None:
         """Stops counting the answers against the user's memory. Call it after they were flushed."""
-        self._count(0)
+        if self._bytes:
+            self._count(0)

@@ -305,8 +305,9 @@ class SqlSession:
 
     def release_message(self) -> None:
         """Stops counting the last message against the user's memory."""
-        self.user.release(self._message_bytes)
-        self._message_bytes = 0
+        if self._message_bytes:
+            self.user.release(self._message_bytes)
+            self._message_bytes = 0
 
     async def execute(self, portal: Portal) -> ResultSet:
         """Runs the portal's statement, which is not a utility statement, and returns its rows."""
@@ -315,7 +316,10 @@ class SqlSession:
         if command.kind == CommandKind.DDL:
             self.user_types.clear()
         params: Params = portal.params[: command.count]  # a client may declare more parameters than the text has
-        if calls := session_functions.parse_calls(command, params, self.pid):
+        if (planned := portal.planned) is not None:
+            portal.planned = None
+            rows = await self.runner.run_planned(command, params, planned)
+        elif calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)
         elif command.kind == CommandKind.DDL and command.tag.endswith((" DATABASE", " ROLE")):
             in_store = partial(self.runner.run, command, params, portal.is_autocommit)

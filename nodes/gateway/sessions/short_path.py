@@ -1,16 +1,15 @@
-"""Answers a known statement straight from the client's bytes, without parsing or planning it.
+"""Recognizes a known statement by the client's bytes, so that it needs neither parsing nor planning.
 
 That saves most of the work of the *general way*, which leads through handler.py, session.py and store/runner.py.
 
 A *known statement* is a simple one whose text this node has seen before, and whose plan is ready
-(nodes/gateway/execution/known_statements.py). A `ReadRun` runs one outside any transaction, at its own snapshot. A
-`StepRun` runs one within a READ COMMITTED transaction. Either may *decline* to give an answer, and the handler
-then runs the statement in the general way.
+(nodes/gateway/execution/known_statements.py). It comes as a Query, or as the Bind, Execute and Sync with which drivers
+run a prepared statement. In a READ COMMITTED block, it becomes a portal that has its plan, and runs as any other step.
 
-The short path takes a Query. For a read, it also takes the Bind, Execute and Sync with which drivers run a prepared
-statement.
+A read that needs no transaction is a `ReadRun` instead, at its own snapshot. That may *decline* to give an answer, and
+the handler then runs the statement in the general way.
 
-*Invariant*: the messages stay unread until the statement has its answer. So if it declines, the handler finds them.
+*Invariant*: the messages of a `ReadRun` stay unread until it has its answer. So if it declines, the handler finds them.
 """
 
 from __future__ import annotations
@@ -18,19 +17,17 @@ from __future__ import annotations
 from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.execution.known_statements import ReadRun, is_single_write
-from nodes.gateway.execution.known_steps import StepRun
+from nodes.gateway.execution.known_statements import ReadRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.result_sets import ResultSet
-from nodes.pgwire import messages
+from nodes.pgwire import commands, messages
 from nodes.pgwire.commands import CACHED_CHARACTERS, SqlCommand
 from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
 from nodes.recorders.activity import TIMED_OUT, RequestKind
-from nodes.sql.plan import PlanKind
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import CommandKind
@@ -41,7 +38,6 @@ from txstore.protocol.sqlcommenter import split_comment
 # known to the deadlock detector.
 MAX_WAIT_MS = 500
 
-_TAGS = {PlanKind.SELECT: "SELECT", PlanKind.INSERT: "INSERT 0", PlanKind.UPDATE: "UPDATE", PlanKind.DELETE: "DELETE"}
 _EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # the portal's name is "", and 0 rows means all
 _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 
@@ -49,7 +45,7 @@ _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 class ShortPath:
     """Recognizes and answers the known statements of one session.
 
-    Between `find` and `answer`, its attributes describe the messages of one statement.
+    From `find` to `answer` or `accept`, its attributes describe the messages of one statement.
     """
 
     def __init__(self, session: SqlSession) -> None:
@@ -59,11 +55,11 @@ class ShortPath:
         self._sql = ""
         self._comment = ""
         self._statement: PreparedStatement | None = None  # None for a Query
-        self._describes = False  # the client expects RowDescription
+        self.describes = False  # the client expects RowDescription
 
     def learn(self, command: SqlCommand, params: Row) -> None:
         """Offers a statement that has run in the general way to the node's known statements, if it may be one."""
-        is_step = command.kind == CommandKind.WRITE and not params and self._session.transactions.takes_known_steps
+        is_step = command.kind == CommandKind.WRITE and self._session.transactions.block is not None
         if command.kind != CommandKind.READ and not is_step:
             return
         if command.tokens or command.may_read_catalogs or len(command.sql) > CACHED_CHARACTERS:
@@ -89,9 +85,10 @@ class ShortPath:
         is_running = block.is_explicit and not (block.is_read_only or block.is_failed)
         return is_running and session.user.account.may_write and session.transactions.is_read_committed
 
-    def find(self) -> ReadRun | StepRun | None:
-        """Returns a run if the next messages ask for a known statement, or else None. The first header must have
-        arrived.
+    def find(self) -> ReadRun | Portal | None:
+        """Returns a read or a planned portal if the next messages ask for a known statement, or else None.
+
+        The first header must have arrived.
         """
         channel = self._session.channel
         end = 1 + channel.length_at(0)
@@ -108,37 +105,40 @@ class ShortPath:
         except StoreError:  # the general way reports the error
             return None
 
-    def _find_query(self, fields: MessageReader) -> ReadRun | StepRun | None:
+    def _find_query(self, fields: MessageReader) -> ReadRun | Portal | None:
         self._statement = None
-        self._describes = True
+        self.describes = True
         sql, comment = split_comment(fields.string())
         fields.end()
         return self._find(sql, comment, [])
 
-    def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | StepRun | None:
+    def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | Portal | None:
         """Takes the fields of a Bind, and the bytes `following` it, which must be [Describe,] Execute and Sync."""
-        self._describes = following == _DESCRIBE_AND_EXECUTE
-        if not self._describes and not following.startswith(_EXECUTE):
+        self.describes = following == _DESCRIBE_AND_EXECUTE
+        if not self.describes and not following.startswith(_EXECUTE):
             return None
-        self._length += len(_DESCRIBE_AND_EXECUTE if self._describes else _EXECUTE)
+        self._length += len(_DESCRIBE_AND_EXECUTE if self.describes else _EXECUTE)
         bind = messages.Bind(fields)
         statement = self._statement = self._session.statement(bind.statement)
         command = statement.command
-        if command is None or command.kind != CommandKind.READ or len(command.sql) > CACHED_CHARACTERS:
+        if (
+            command is None
+            or command.kind not in (CommandKind.READ, CommandKind.WRITE)
+            or len(command.sql) > CACHED_CHARACTERS
+        ):
             return None
         # Only the unnamed portal with rows in the text format is served here.
         if bind.portal or bind.result_formats not in ([], [FormatCode.TEXT]) or len(bind.cells) != len(statement.oids):
             return None
         params = _parameters(bind, statement)
-        if params is None or (read := self._find(command.sql, statement.comment, params)) is None:
+        if params is None or (run := self._find(command.sql, statement.comment, params)) is None:
             return None
         self._sql = command.leading_comment + command.sql
-        return None if statement.is_described and statement.columns != read.known.columns else read
+        is_outdated = isinstance(run, ReadRun) and statement.is_described and statement.columns != run.known.columns
+        return None if is_outdated else run
 
-    def _find(self, sql: str, comment: str, params: Row) -> ReadRun | StepRun | None:
-        """Looks up the text among the known statements, and returns the kind of run that fits the session's
-        transaction.
-        """
+    def _find(self, sql: str, comment: str, params: Row) -> ReadRun | Portal | None:
+        """Looks up the text among the known statements, and returns what fits the session's transaction."""
         session = self._session
         block = session.transactions.block
         if block is None and not session.portals.is_empty:  # the end of the transaction may have to drop them
@@ -146,10 +146,9 @@ class ShortPath:
         statement_us = session.user.tasks.env.clock_ms() * 1000
         now_us = statement_us if block is None else block.now_us
         session.user.check_memory_limit()
-        takes_steps = self._statement is None and session.transactions.takes_known_steps
         settings = session.settings
         match = self._known.find(
-            settings.plan_scope, sql, params, now_us, statement_us, settings.application, not takes_steps
+            settings.plan_scope, sql, params, now_us, statement_us, settings.application, block is None
         )
         if match is None:
             return None
@@ -160,32 +159,37 @@ class ShortPath:
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
         if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
             return ReadRun(session.gateway, session.user.account.id, known, bound, "" if txn is None else txn.id)
-        is_step = txn is not None if known.is_read else is_single_write(bound)
-        if is_step and takes_steps and (txn is None or txn.may_run_known(bound)):
-            return StepRun(session.gateway, session.user.account.id, known, bound, sql)
-        return None
+        statement = self._statement
+        if statement is None and (parsed := commands.cached(session.user.account.id, sql)):
+            statement = PreparedStatement(parsed[0], [])
+        if statement is None:
+            return None
+        portal = Portal(statement, params)
+        portal.planned = bound
+        return portal
 
-    async def answer_step(self, step: StepRun) -> bool:
-        """Works like `answer`, for a step of the transaction. If it raises StoreError, the message counts as read."""
+    def accept(self, portal: Portal) -> bool:
+        """Takes the messages of a planned portal, and answers its Bind. Returns whether there is one."""
+        self._session.mark_active(self._sql, self._comment)
+        if self._statement is not None:
+            self._keep(portal)
+        return self._take_messages()
+
+    def _take_messages(self) -> bool:
         session = self._session
-        session.mark_active(self._sql, self._comment)
-        session.statements.drop("")
-        try:
-            await session.transactions.run_known(step)
-        except StoreError:
-            session.channel.skip(self._length)
-            raise
-        if step.rows is None:
-            return False
-        for effect in step.bound.outcome.effects:
-            session.runner.record_sequence(effect)
-        channel = session.channel
-        channel.skip(self._length)
-        if step.known.columns or step.bound.kind == PlanKind.SELECT:
-            channel.send(step.known.description)
-            channel.send(messages.text_rows(step.rows, UTF8))
-        channel.send(framed(b"C", f"{_TAGS[step.bound.kind]} {step.bound.outcome.row_count}\0".encode()))
-        return True
+        session.channel.skip(self._length)
+        is_prepared = self._statement is not None
+        self._statement = None
+        if is_prepared:
+            session.channel.send(messages.BIND_COMPLETE)
+        else:
+            session.statements.drop("")  # as in PostgreSQL, a Query destroys the unnamed prepared statement
+        return is_prepared
+
+    def _keep(self, portal: Portal) -> None:
+        """Keeps the unnamed portal, which outlives its Sync within a block."""
+        with suppress(TooManyRequests):
+            self._session.portals.put("", portal, portal.size)
 
     async def answer(self, read: ReadRun) -> bool:
         """Runs a read and sends its answer, except for ReadyForQuery. Returns False if the read declines."""
@@ -200,17 +204,12 @@ class ShortPath:
                 session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)
             return False
         channel = session.channel
-        channel.skip(self._length)
-        if self._statement is None:
-            session.statements.drop("")
-        else:
-            channel.send(messages.BIND_COMPLETE)
-        if self._describes:
+        self._leave_traces(read)
+        self._take_messages()
+        if self.describes:
             channel.send(read.known.description)
         channel.send(messages.text_rows(rows, UTF8))
         channel.send(framed(b"C", f"SELECT {len(rows)}\0".encode()))
-        self._leave_traces(read)
-        self._statement = None
         return True
 
     def _leave_traces(self, read: ReadRun) -> None:
@@ -223,11 +222,9 @@ class ShortPath:
         block.has_queried = True
         block.txn.note_query(self._sql, read.bound, read.begun_us)
         if self._statement is not None:
-            # Within a block, the unnamed portal outlives the Sync. So it stays, without any rows left.
             portal = Portal(self._statement, [])
             portal.rows = ResultSet("SELECT", Result(read.known.columns), is_counted=True)
-            with suppress(TooManyRequests):
-                session.portals.put("", portal, portal.size)
+            self._keep(portal)
 
 
 def _parameters(bind: messages.Bind, statement: PreparedStatement) -> Row | None:

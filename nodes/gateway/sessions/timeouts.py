@@ -36,10 +36,13 @@ class SessionTimeouts:
         if self._timers:
             self._stop(IDLE_IN_TRANSACTION)
             self._stop(IDLE_SESSION)
-        self._start(TRANSACTION_TIMEOUT)
+        if self._settings.has_timeouts or self._timers:
+            self._start(TRANSACTION_TIMEOUT)
 
     def on_idle(self, is_in_transaction: bool) -> None:
         """Starts the timers of a session that waits for its client."""
+        if not (self._settings.has_timeouts or self._timers):
+            return
         if is_in_transaction:
             self._start(TRANSACTION_TIMEOUT)  # the last statement may have set it
         self._start(IDLE_IN_TRANSACTION if is_in_transaction else IDLE_SESSION)
@@ -54,8 +57,6 @@ class SessionTimeouts:
         """Starts the timer of a setting. As in PostgreSQL, a running timer keeps its time, unless the setting has
         become 0.
         """
-        if not (self._settings.has_timeouts or self._timers):
-            return
         if not (timeout_ms := self._settings.timeouts_ms[name]):
             self._stop(name)
         elif name not in self._timers:

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from nodes.gateway.failures.retries import SETTLED
 from nodes.gateway.sessions.base.scheduler import Scheduler
 from nodes.gateway.tasks import Canceller, Future
 from nodes.pgwire.errors import cancelled, timed_out
@@ -111,8 +112,8 @@ class Interrupts:
         try:
             return await future
         except StoreError as error:
-            # The interrupt replaces an error only if the work certainly did not happen.
-            if not self._is_pending or error.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
+            # The interrupt replaces an error only if it has ended the work, which then certainly did not happen.
+            if not self._is_pending or error.info.outcome != TxnOutcome.DID_NOT_HAPPEN or SETTLED in error.info.detail:
                 raise
             self._is_pending = False
             raise self._error() from None

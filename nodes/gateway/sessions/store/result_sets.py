@@ -77,6 +77,7 @@ class ResultSet:
         self.on_fetch: Callable[[bool], None] | None = None  # gets `has_run_to_end` after each fetch
         self.is_cancellable = False  # an interrupt may end the sending; not so for a write, which may have committed
         self.keep_alive: Callable[[], Awaitable[object]] | None = None  # see `_keep_later_pages`
+        self._column_bytes = 0 if result is None else size_of_columns(result.columns)
         self._set_rows([] if result is None else result.rows)
         self._cursor = b"" if result is None else result.next
         self._next_page = next_page
@@ -157,8 +158,8 @@ class ResultSet:
     def _set_rows(self, rows: list[Row]) -> None:
         self._rows = rows
         self._at = 0  # the index of the next row to deliver
-        self.size = size_of(rows) + size_of_columns(self.columns or [])
-        self.size += CELL_BYTES * len(self._unchanged or ())
+        self.total = len(rows)  # a loaded SCROLL cursor also counts the rows of its later pages
+        self.size = self._column_bytes + CELL_BYTES * len(self._unchanged or ()) + (size_of(rows) if rows else 0)
 
     async def next_batch(self, max_rows: int = BATCH_ROWS) -> list[Row]:
         """Returns up to `max_rows` of the next rows, and never more than BATCH_ROWS.
@@ -217,11 +218,6 @@ class ResultSet:
 
     # -- if it can scroll
 
-    @property
-    def total(self) -> int:
-        """Returns the number of rows of a loaded SCROLL cursor. For any other result, only those in memory count."""
-        return self._later_pages[-1].indexes.stop if self._later_pages else len(self._rows)
-
     def seek(self, position: int) -> None:
         """Moves a SCROLL cursor to a position from 0 to `total` + 1."""
         self._at = self._fetched = min(position, self.total)
@@ -267,8 +263,9 @@ class ResultSet:
         while self._cursor and self._next_page is not None:
             read = partial(self._next_page, self._cursor)
             page = await self._page()
+            self.total += len(page)
             if self.can_scroll and self.size > SCROLL_BYTES:
-                self._later_pages.append(LaterPage(range(self.total, self.total + len(page)), read))
+                self._later_pages.append(LaterPage(range(self.total - len(page), self.total), read))
                 continue
             self._rows += page
             self.size += size_of(page)

@@ -41,6 +41,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
+from nodes.sql.plan import BoundStatement
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.audit import VIA_SQL
@@ -140,7 +141,16 @@ class SessionRunner:
         is_committed_schema = block is None or not block.has_changed_schema
         if command.may_read_catalogs and is_committed_schema and (beside := await self._beside_block(block, command)):
             return self._rows_of(command, await self._fetch(command, beside, statement))
-        return await self._fetch_rows(block, command, statement)
+        return await self._fetch_rows(block, command, statement, None)
+
+    def run_planned(self, command: SqlCommand, params: Params, planned: BoundStatement) -> Awaitable[ResultSet]:
+        """Works like `run` for a statement that the short path has `planned`, in a block that may write."""
+        block = self._transactions.block
+        assert block is not None, "the short path runs steps only after BEGIN"
+        if block.unfetched is not None:
+            block.unfetched.check_settings()
+        block.has_queried = True
+        return self._fetch_rows(block, command, self._statement(command, params), planned)
 
     async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
         """Returns how to run a statement outside the block's interactive transaction, or None if it must run in the
@@ -154,14 +164,16 @@ class SessionRunner:
             return partial(self._read_catalogs, block, command, described.columns)
         return partial(self._look_up, command) if described.description.only_changes_session else None
 
-    async def _fetch_rows(self, block: TransactionBlock | None, command: SqlCommand, statement: Statement) -> ResultSet:
+    async def _fetch_rows(
+        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, planned: BoundStatement | None
+    ) -> ResultSet:
         """Runs a statement in the way that the module's table gives, and prepares the reading of its further pages."""
         scope: ReadScope
         fetch: Fetch
         if block is not None and not block.is_read_only:
             scope = block
             self._transactions.write_count += command.kind == CommandKind.WRITE
-            fetch = partial(self._transactions.run_step, block, command)
+            fetch = partial(self._transactions.run_step, block, command, planned=planned)
         else:
             scope = self._scope_of(block)
             may_turn_into_write = command.kind == CommandKind.READ and not scope.is_read_only
@@ -170,7 +182,7 @@ class SessionRunner:
         if shard:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
         else:
-            result = await self._fetch(command, fetch, statement)
+            (result,) = await self._run_with_effects(command, [statement], partial(fetch, statement))
         is_committed = (statement.writes or command.kind == CommandKind.WRITE) and not self._transactions.has_begun
         # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.gateway.catalog.committed import Catalog
-from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.sessions.base.channel import Channel
@@ -33,7 +32,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
-from nodes.sql.plan import PlanKind
+from nodes.sql.plan import BoundStatement
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
@@ -213,59 +212,30 @@ class Transactions:
             )
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
-    async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
-        """Runs a statement in the block's interactive transaction, which it begins if necessary."""
+    async def run_step(
+        self, block: TransactionBlock, command: SqlCommand, statement: Statement, planned: BoundStatement | None = None
+    ) -> list[Result]:
+        """Runs a statement in the block's interactive transaction, which it begins if necessary.
+
+        `planned` is as in `InteractiveTxn.run`.
+        """
         self.require_writer()  # the user may have lost that right since BEGIN
         if command.kind != CommandKind.READ:
             self.on_write()
         _check_size([statement])
         try:
             self.interrupts.begin_request()
-            planner = self.requester.gateway.statements
-            txn = block.txn or await self._begin(block, planner.guess_shard(statement, self.user.account.id))
+            txn = block.txn or await self._begin(block, statement, planned)
             if block.savepoints:
                 self._prepare_savepoints(block, txn, statement)
             try:
-                return decoded(await self.interrupts.wait(self._run(txn, [statement])))
+                return decoded(await self.interrupts.wait(self._run(txn, [statement], planned)))
             finally:  # an error of the statement may come from early effects too
                 if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
                     block.unfetched.check_statement(txn.last_bound_statements)
         except StoreError as error:
             self._on_step_failed(block, error)
             raise command.locate_error(error) from None
-
-    @property
-    def takes_known_steps(self) -> bool:
-        """Returns whether the short path may run a statement as a step of this block (short_path.py).
-
-        Such a step carries no savepoints, advisory locks, lock timeout, idempotency key or temporary schema, so the
-        session must have none, nor a portal of unfetched.py. The caller checks that the block is READ COMMITTED.
-        """
-        block = self.block
-        settings = self.settings
-        if block is None or block.is_read_only or block.savepoints or block.abort_reason or self.locks.is_in_use:
-            return False
-        return block.unfetched is None and not (
-            settings.timeouts_ms[guc.LOCK_TIMEOUT] or settings[guc.IDEMPOTENCY_KEY] or settings.context.temp_schema
-        )
-
-    async def run_known(self, step: StepRun) -> None:
-        """Runs a statement of the short path in the block's transaction. Check `takes_known_steps` first.
-
-        Only an interrupt or the end of the transaction is an error here. For anything else, the step declines.
-        """
-        block = self.current_block()
-        block.has_queried = True
-        self.write_count += step.bound.kind != PlanKind.SELECT
-        try:
-            self.interrupts.begin_request()
-            txn = block.txn or await self._begin(block, self.requester.gateway.statements.only_shard(step.bound))
-            finished: Future[Any] = Future()
-            txn.run_known(step, self.settings.context, self.settings.timeout_ms, finished.resolve)
-            await self.interrupts.wait(finished)
-        except StoreError as error:
-            self._on_step_failed(block, error)
-            raise
 
     def _on_step_failed(self, block: TransactionBlock, error: StoreError) -> None:
         """Keeps the priority for a retry, and rolls the interactive transaction back if the step was cancelled.
@@ -282,11 +252,10 @@ class Transactions:
             reason = "the transaction was rolled back, because its statement was cancelled"
             block.abort_reason = sql_error("40000", reason)
 
-    async def _begin(self, block: TransactionBlock, anchor: int) -> InteractiveTxn:
-        """Begins the block's interactive transaction.
-
-        `anchor` is the shard that its first statement will probably use.
-        """
+    async def _begin(self, block: TransactionBlock, first: Statement, planned: BoundStatement | None) -> InteractiveTxn:
+        """Begins the block's interactive transaction. Its anchor is the shard that the `first` statement will use."""
+        planner = self.requester.gateway.statements
+        anchor = planner.guess_shard(first, self.user.account.id) if planned is None else planner.only_shard(planned)
         priority = self._priority
         self._priority = b""
         block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority, anchor=anchor)
@@ -310,13 +279,13 @@ class Transactions:
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _run(self, txn: InteractiveTxn, statements: list[Statement]) -> Future[Any]:
+    def _run(self, txn: InteractiveTxn, statements: list[Statement], planned: BoundStatement | None) -> Future[Any]:
         """Starts the statements in the transaction, and returns the future of their results."""
         # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
         # hold locks, because even its reads take locks, which would stop the writers.
         txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
         results: Future[Any] = Future()
-        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve)
+        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve, planned)
         return results
 
     async def reserve_lock(self, request: Effect) -> None:
@@ -461,7 +430,7 @@ class Transactions:
     async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
         """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
         if last:
-            await self._run(txn, list(last))
+            await self._run(txn, list(last), None)
         self.interrupts.begin_commit()
         self._channel.announce(txn.id)
         lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
