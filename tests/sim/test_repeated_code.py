@@ -56,12 +56,17 @@ def learn_edit(client: Client) -> None:
         client.rounds(EDIT, id, "edited")
 
 
-def test_a_repeated_write_takes_one_run_which_alters_no_table(app: Client) -> None:
+def test_a_repeated_write_takes_one_run_which_alters_no_table_and_discards_no_plans(app: Client) -> None:
     learn_edit(app)
-    with patch.object(PostgresConnection, "run", autospec=True, side_effect=PostgresConnection.run) as run:
+    send = PostgresConnection._send_command
+    with (
+        patch.object(PostgresConnection, "run", autospec=True, side_effect=PostgresConnection.run) as run,
+        patch.object(PostgresConnection, "_send_command", autospec=True, side_effect=send) as sent,
+    ):
         assert runs_of(app, EDIT, 4, "edited") == 1
-    scripts = " ".join([call.args[1] for call in run.call_args_list])
-    assert ("ALTER TABLE" in scripts, scripts.count("DISCARD PLANS")) == (False, 1)
+    assert [call.args[1] for call in run.call_args_list] == []
+    commands = [call.args[1] for call in sent.call_args_list]
+    assert commands and not [command for command in commands if command.sql.startswith(("ALTER", "DISCARD"))]
     assert app.rows("SELECT id, edits FROM docs WHERE id IN (104, 109) ORDER BY id") == [[104, 1], [109, 0]]
 
 

@@ -578,7 +578,7 @@ class EmbeddedDatabase:
         """
         if not self.connection.is_open:
             return
-        self.connection.send("ROLLBACK")
+        self.connection.roll_back()
         self.vacuum.after_rollback(filled)
 
     def derived[T](self, key: Hashable, compute: Callable[[], T], size: int = 0) -> T:

@@ -28,6 +28,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO
 
+import msgspec
 import psutil
 import psycopg
 from psycopg import pq
@@ -169,6 +170,8 @@ class PostgresConnection:
         self._unread: deque[Command | None] = deque()
         self._unconfirmed: list[Command] = []  # it prepares these, unless it fails
         self._syncs = 0  # its synchronization points that have not been read
+        self._must_succeed = False  # the session ends if it fails
+        self.planned_routines: set[str] = set()  # as in `sandbox.routines_in`; those that may have cached plans
         self._readable = select.poll()
         self._readable.register(connection.socket, select.POLLIN)
 
@@ -258,6 +261,8 @@ class PostgresConnection:
         stack = _field(notice, DiagnosticField.CONTEXT)
         if not stack:
             self.trees[:] = [tree]
+        elif title == sandbox.PARSED:
+            self.planned_routines |= {name for name in sandbox.routines_in(stack) if not name.startswith("txstore_")}
         return self.sandbox.on_tree(title, tree.replace("\n", " "), stack) if self.is_watched else ""
 
     def watch(self) -> None:
@@ -310,6 +315,22 @@ class PostgresConnection:
         """Works like `send`, but no two of the statements share an implicit transaction, as VACUUM requires."""
         self._begin(self._send_pipeline, [[statement] for statement in statements])
         self._unread.clear()
+
+    def roll_back(self) -> None:
+        """Rolls the transaction back without waiting, and makes the session forget the plans of users' routines.
+
+        PostgreSQL would not report these plans to the sandbox again. DISCARD PLANS would also hit our own.
+        """
+        self._begin(self._send_rollback)
+
+    def _send_rollback(self) -> None:
+        commands = [Command("ROLLBACK")]
+        if self.planned_routines:
+            names = msgspec.json.encode(self.planned_routines).decode()
+            commands.append(Command("CALL pg_catalog.txstore_forget_plans($1)", (names,)))
+            self.planned_routines = set()
+        self._send_pipeline([commands])
+        self._must_succeed = True
 
     def fetch(self, commands: Sequence[Command]) -> list[Result]:
         """Runs our own commands in one round trip, and returns the results that have columns. If they are the next
@@ -382,8 +403,12 @@ class PostgresConnection:
             if result is not None and result.status == ExecStatus.PIPELINE_SYNC:
                 self._syncs -= 1
             elif result is not None and result.status == ExecStatus.FATAL_ERROR:
+                if self._must_succeed:
+                    self.close()
+                    raise _lost()
                 self._give_up_pipeline()
         connection.exit_pipeline_mode()
+        self._must_succeed = False
         self._unread.clear()
         self._unconfirmed.clear()
 

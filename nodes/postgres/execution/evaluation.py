@@ -7,8 +7,8 @@ more rows. It returns the changes as *steps*, which the gateway sends to the sha
 for the rows that the changes may concern although they were not gathered, such as those with which ON CONFLICT
 collides, and the children of a deleted row. loader.py explains *hidden keys* and a table's *rules*.
 
-With few rows, all steps up to the comparison are one pipeline of prepared statements, and so take one round trip. Many
-rows need COPY and ANALYZE instead, and code needs a look at each step's outcome. These run as scripts.
+With few rows, all steps are prepared statements. They form one pipeline, and so take one round trip, unless code needs
+a look at a step's outcome. Many rows need COPY and ANALYZE instead, and these run as scripts.
 
 A result that is too large for one answer is *spooled*: its later pages go to temporary files.
 See docs/architecture/sql.md#gathered-statements.
@@ -254,7 +254,7 @@ class Evaluation:
         tables = [scan.table for scan in self._plan.scans]
         is_data_error = outcome.error is not None and outcome.error.sqlstate.startswith("22")
         is_repeatable = self._may_pipeline and not outcome.spooled_pages and self._database.connection.is_open
-        return is_data_error and is_repeatable and len(set(tables)) < len(tables)
+        return is_data_error and is_repeatable and not self._plan.runs_code and len(set(tables)) < len(tables)
 
     def _has_relative_time(self) -> bool:
         """Returns whether the statement's parameters or its rows have 'now' or the like."""
@@ -325,17 +325,16 @@ class Evaluation:
         needed = [*entries, *[database.entries.by_name[name] for name in acting]]
         self._load([*needed, *database.referenced(self._identifiers)])
         database.refuse_broken(needed)
-        return PreparedPlan(commands_of(self._enter_sql()) if self._may_pipeline and self._is_plain() else None)
+        return PreparedPlan(commands_of(self._enter_sql()) if self._may_pipeline and self._suits_pipeline() else None)
 
-    def _is_plain(self) -> bool:
-        """Returns whether the plan runs no code, and needs no change of PostgreSQL's catalogs."""
+    def _suits_pipeline(self) -> bool:
+        """Returns whether the plan does not look at PostgreSQL's catalogs, and its tables need no preparation."""
         plan = self._plan
-        entries = self._database.entries
-        if plan.runs_code or plan.time_input != TimeInput.NONE or plan.context.refilled or self._database.broken:
+        if plan.context.refilled or self._database.broken:
             return False
         if plan.reads_catalogs or plan.reads_estimates or self._may_read_catalogs() or self._may_read_bodies():
             return False
-        return all(loader.takes_inserts(entries, stored.table) for stored in plan.tables)
+        return all(loader.takes_inserts(self._database.entries, stored.table) for stored in plan.tables)
 
     def _fits_pipeline(self) -> bool:
         """Returns whether the rows of this run are few, and its parameters are known before it begins (`_params`)."""
@@ -344,7 +343,7 @@ class Evaluation:
             return False
         if self._is_large_join or sum([len(piece) for packed in work.rows for piece in packed]) > MAX_PIPELINED_BYTES:
             return False
-        return not any(
+        return self._replaces_time_input or not any(
             value and type not in (*types.TEXTS, *types.JSONS) and mentions_relative_time(value)
             for type, value in self._typed_texts
         )
@@ -433,10 +432,10 @@ class Evaluation:
         self._add_locked(outcome, self._free_rows)
         if self._marked_rows:
             outcome.touched = self._touched(self._work.marked_tables, self._marked_rows)
-        if self._written:
-            self._add_changes(outcome, before)
         if self._enter is not None and self._plan.sequences and self._has_left:
             outcome.seq_states = read_sequences(self._database, self._sequences)
+        if self._written:
+            self._add_changes(outcome, before)
         return outcome
 
     def _row_count(self, at: int) -> int:
@@ -545,6 +544,7 @@ class Evaluation:
         """
         entries = self._database.entries
         self._has_left = False
+        self._statement = None
         tables = [stored.table for stored in self._plan.tables]
         if self._enter is not None or not (
             self._with_costly_indexes() or any(routines.is_checked_by_routine(entries, table) for table in tables)
@@ -554,7 +554,7 @@ class Evaluation:
             except BadRequest, ConstraintViolation, NotSupported, TooLarge:
                 if not self._database.connection.is_open:
                     raise
-        self._enter = None
+        self._enter = self._statement = None
         self._database.roll_back()
         for at, stored in enumerate(self._plan.tables):
             for batch in self._batches(at):
@@ -608,8 +608,8 @@ class Evaluation:
         return before
 
     def _fill_by_pipeline(self, queries: list[Command], enter: Sequence[Command]) -> list[Result]:
-        """Fills the tables, and returns the results of the `queries` on them. It also sends the statement, and the
-        commands that follow it, so that the later steps only read their results.
+        """Fills the tables, and returns the results of the `queries` on them. It also sends the commands that follow,
+        so that the later steps only read their results.
         """
         connection = self._database.connection
         plan = self._plan
@@ -620,30 +620,30 @@ class Evaluation:
             if table_rows
         ]
         commands += [*queries, *self._session_commands(), *enter]
-        self._statement = Command(self._statement_sql(), tuple(self._params()), self._statement_scope())
-        connection.send_ahead([*commands, self._statement, *self._commands_after()])
+        connection.send_ahead([*commands, *self._commands_ahead()])
         return connection.fetch(commands)
 
-    def _statement_scope(self) -> int | None:
-        """Returns the scope in which the client's text is prepared, or None if this run must be planned for its values.
-
-        A plan's id stands for its role and its settings. A generic plan searches an array from its start for each row.
-        """
-        if not self._is_repeated or not self._plan.may_be_generic or self._work.explains:
-            return None
-        for type, value in self._typed_texts:
-            if value is None or (type.endswith("[]") and len(value) > MAX_GENERIC_ARRAY_CHARACTERS):
-                return None
-        return self._work.plan_id
-
-    def _commands_after(self) -> list[Command]:
-        """Returns the commands that `_execute` will run after the statement, if these are known in advance."""
+    def _commands_ahead(self) -> list[Command]:
+        """Returns the first commands of `_execute`, as far as they are known before the tables are filled."""
+        work = self._work
+        scope = work.plan_id if self._is_repeated and not work.explains else None  # it stands for role and settings
+        self._statement = Command(self._statement_sql(), tuple(self._params()), scope)
         if self._plan.has_effects or not self._reads_back:
-            return []
-        commands = [*commands_of(leave_sql(self._database, self._plan.times))]
-        commands += self._queries_of([*self._skipping_tables, *self._work.marked_tables], _UNTOUCHED)
-        commands += self._changes_queries() if self._written else []
-        return [*commands, sequences_query(self._sequences)] if self._plan.sequences else commands
+            return [self._statement]
+        return [self._statement, *commands_of(leave_sql(self._database, self._plan.times)), *self._read_back_queries()]
+
+    def _may_use_generic_plan(self) -> bool:
+        """Returns whether a plan for any values suits this run. It would search a long array anew for each row."""
+        return self._plan.may_be_generic and not any(
+            value is None or (type.endswith("[]") and len(value) > MAX_GENERIC_ARRAY_CHARACTERS)
+            for type, value in self._typed_texts
+        )
+
+    def _read_back_queries(self) -> list[Command]:
+        """Returns the queries that `_execute` runs once it has left the client's context."""
+        queries = self._queries_of([*self._skipping_tables, *self._work.marked_tables], _UNTOUCHED)
+        queries += [sequences_query(self._sequences)] if self._plan.sequences else []
+        return [*queries, *self._changes_queries()] if self._written else queries
 
     def _fill_by_script(self, queries: list[Command], suspends: bool) -> list[Result]:
         """Fills the tables by COPY, and returns the results of the `queries` on them."""
@@ -693,8 +693,6 @@ class Evaluation:
         plan = self._plan
         work = self._work
         script = [script_of(self._session_commands()), self._bodies_sql()]
-        script += [time_input.REPLACE_SQL] if self._replaces_time_input else []
-        self._database.vacuum.count_dead_entries(int(self._replaces_time_input))
         # The sizes in pg_class would reveal the loaded rows. `database` is "" for a worker's ordinary database.
         if not self._database.connection.database and self._may_read_catalogs():
             self._database.vacuum.count_dead_entries(1 + len(plan.tables))
@@ -716,14 +714,23 @@ class Evaluation:
         session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
         now_us = work.gathered.values[-1]  # the transaction's time follows the parameters
         seed = str(int.from_bytes(work.random_key[:8]) / 2**64)
-        values = *loader.clock_texts(now_us, work.gathered.statement_us), session, seed, str(work.is_dry_run)
+        is_custom = self._enter is not None and not plan.runs_code and not self._may_use_generic_plan()
+        may_repeat = plan.runs_code or plan.resolves_conflicts or plan.has_effects
+        values = (
+            *loader.clock_texts(now_us, work.gathered.statement_us),
+            session,
+            seed,
+            str(work.is_dry_run),
+            "force_custom_plan" if is_custom else "auto",
+            f"\\x{work.random_key[8:].hex()}" if may_repeat else None,
+            ",".join(map(str, work.clock_readings)),
+        )
         commands = set_sequences_commands(self._sequences, work.seq_states) if plan.sequences else []
-        commands.append(Command("CALL pg_catalog.txstore_begin_statement($1, $2, $3, $4, $5)", values))
+        commands.append(Command("CALL pg_catalog.txstore_begin_statement($1, $2, $3, $4, $5, $6, $7, $8)", values))
         commands += map(Command, effects.cluster_rows_sql(plan, work.gathered.cluster_rows))
-        if plan.runs_code or plan.resolves_conflicts or plan.has_effects:
-            readings = ",".join(map(str, work.clock_readings))
-            commands.append(Command("CALL pg_catalog.txstore_set_random_key($1)", (f"\\x{work.random_key[8:].hex()}",)))
-            commands.append(Command("CALL pg_catalog.txstore_replay_clock($1)", (f"{{{readings}}}",)))
+        if self._replaces_time_input:
+            commands.append(Command(time_input.REPLACE_SQL))
+            self._database.vacuum.count_dead_entries(1)
         return commands
 
     def _enter_sql(self) -> str:
@@ -791,7 +798,7 @@ class Evaluation:
         is_spooled = self._work.spool is not None
         page: Cells = []
         total = 0
-        if self._enter is not None and self._statement is not None:
+        if self._statement is not None:
             chunks = connection.receive(self._statement, self.chunk_rows)
         else:
             chunks = connection.stream(sql, self._params(), self.chunk_rows)

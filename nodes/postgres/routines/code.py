@@ -69,7 +69,7 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         row_bytes = sum([len(piece) for packed in work.rows for piece in packed])
         if discovery.first_bytes is None:
             discovery.first_bytes = row_bytes
-        run = ExternalCodeRun(database, self.task) if self.is_external else CodeRun(database, work)
+        run = ExternalCodeRun(database, self.task) if self.is_external else CodeRun(database, work, may_pipeline=True)
         whole_tables = {at for at, names in enumerate(self.task.files) if names}
         expects_more_rows = profile is not None and profile.late_finds >= STEADY_EXECUTIONS and not self.expected_rows
         outcome = run.discover(discovery, self.is_external, whole_tables, expects_more_rows)

@@ -18,7 +18,7 @@ import re
 
 import msgspec
 
-from nodes.postgres.client.sandbox import PARSED, PLANNED, Sandbox, is_raised_by, relations_in, user_frames, utility_of
+from nodes.postgres.client.sandbox import PARSED, PLANNED, Sandbox, is_raised_by, relations_in, utility_of
 from nodes.postgres.planning.time_input import tried_types
 from nodes.postgres.routines.locking import TableLockRequest
 from nodes.sql.gather.nested import Execution
@@ -215,22 +215,6 @@ class Recorder(Sandbox):
         self._version_bytes += len(record)
         if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:
             self.versions = None
-
-
-class PlanCacheWatcher(Sandbox):
-    """The sandbox between two runs, which begins with an empty cache of plans. It notes whether a nested statement that
-    is not ours `may_have_cached` its plan since, so that the next run would get no report of it.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.may_have_cached = False
-
-    def on_tree(self, title: str, tree: str, stack: str) -> str:
-        # The statements of a foreign key have no routine in their stack.
-        if stack and (user_frames(stack) or "PL/pgSQL function txstore_" not in stack):
-            self.may_have_cached = True
-        return super().on_tree(title, tree, stack)
 
 
 class EventRecorder(Sandbox):

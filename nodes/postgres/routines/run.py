@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import time
+from collections.abc import Mapping
 from functools import cached_property
 
 import msgspec
@@ -15,6 +16,7 @@ from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function
+from nodes.postgres.client.prepared import Command, commands_of
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import Evaluation, GatherResult
 from nodes.postgres.execution.external import ExternalEvaluation
@@ -25,7 +27,7 @@ from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.reach import load_reach
-from nodes.postgres.routines.recorder import EventRecorder, PlanCacheWatcher, Recorder
+from nodes.postgres.routines.recorder import EventRecorder, Recorder
 from nodes.postgres.routines.refreshing import compare_refreshed, refuse_foreign_view
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder
 from nodes.postgres.routines.versions import install_checks
@@ -48,6 +50,7 @@ MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
+_DISCARD_PLANS = Command("DISCARD PLANS")
 _READS_SETTINGS = re.compile(r"\b(current_setting|pg_settings|pg_show_all_settings)\b", re.I)
 
 
@@ -183,7 +186,12 @@ class CodeRun(Evaluation):
     def _indexes(self) -> list[TableDef]:
         return [index for stored in self._written for index in stored.indexes]
 
-    def _session_sql(self) -> str:
+    def _suits_pipeline(self) -> bool:
+        """A bulk run lets PostgreSQL cache any plan, and DDL changes the tables of the prepared statements."""
+        is_small = not self._is_external and not self._discovery.omits_details
+        return is_small and not self._reach.may_run_ddl and super()._suits_pipeline()
+
+    def _session_commands(self) -> list[Command]:
         """Also queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
         discovery = self._discovery
         script = []
@@ -195,7 +203,35 @@ class CodeRun(Evaluation):
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
             script.append(f"CALL txstore_probe({id_array(probed)}, {discovery.lock_errors is not None})")
             self._database.vacuum.count_dead_entries(len(probed))
-        return "; ".join([*script, super()._session_sql()])
+        return [*[Command(sql, scope=None) for sql in script], *super()._session_commands()]
+
+    def _commands_ahead(self) -> list[Command]:
+        """The statement is not among them, because the recorder must get its reports, and no earlier ones."""
+        discovery = self._discovery
+        return [] if discovery.events or discovery.unlocked or self._closes_tables else self._begin_commands()
+
+    @cached_property
+    def _settings(self) -> dict[str, str]:
+        """Returns the settings under which the code runs."""
+        discovery = self._discovery
+        settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
+        reuses_plans = discovery.omits_details and not isinstance(self._recorder, ReplayRecorder)
+        settings["plan_cache_mode"] = "auto" if reuses_plans else "force_custom_plan"
+        if reuses_plans and self._uses_indexes:  # a table may grow long after its plan was made
+            settings["enable_seqscan"] = "off"
+        settings["statement_timeout"] = str(discovery.timeout_ms)
+        settings["txstore.table_locks"] = _json(discovery.table_locks)
+        if discovery.lock_errors is not None:
+            settings["txstore.lock_errors"] = _json(discovery.lock_errors)
+        if discovery.is_guarded:
+            settings["txstore.salt"] = secrets.token_hex()
+        return settings | {"debug_print_plan": "on"}
+
+    def _begin_commands(self) -> list[Command]:
+        """Returns the last commands before the statement."""
+        # PostgreSQL does not report a plan that it has cached, be it of a routine or of a foreign key.
+        may_have_cached = self._database.connection.planned_routines or self._settings["plan_cache_mode"] == "auto"
+        return [Command("SAVEPOINT code"), _set_local(self._settings), *([_DISCARD_PLANS] if may_have_cached else [])]
 
     def _may_read_catalogs(self) -> bool:
         return self._reach.may_use_any_entry or super()._may_read_catalogs()
@@ -240,26 +276,11 @@ class CodeRun(Evaluation):
         discovery = self._discovery
         sql = self._firing_sql() if discovery.events else sql
         free = self._select_all(list(discovery.unlocked), "")
-        settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
-        reuses_plans = discovery.omits_details and not isinstance(self._recorder, ReplayRecorder)
-        settings |= {"debug_print_plan": "on", "plan_cache_mode": "auto" if reuses_plans else "force_custom_plan"}
-        if reuses_plans and self._uses_indexes:  # a table may grow long after its plan was made
-            settings["enable_seqscan"] = "off"
-        settings |= {
-            "statement_timeout": str(discovery.timeout_ms),
-            "txstore.table_locks": as_json(discovery.table_locks),
-        }
-        if discovery.lock_errors is not None:
-            settings["txstore.lock_errors"] = as_json(discovery.lock_errors)
-        if discovery.is_guarded:
-            settings["txstore.salt"] = quote_literal(secrets.token_hex())
-        script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
-        self._close_tables()
+        if self._closes_tables:
+            self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
-        if not isinstance(connection.sandbox, PlanCacheWatcher) or connection.sandbox.may_have_cached:
-            script.append("DISCARD PLANS")
-        connection.run(f"SAVEPOINT code; {_unreported(script)}")
+        self._run_own(self._begin_commands())
         connection.sandbox = self._recorder
         started_at = time.monotonic()
         has_failed = True
@@ -270,7 +291,7 @@ class CodeRun(Evaluation):
             connection.sandbox = Sandbox()
             self._outcome.has_timed_out = time.monotonic() - started_at >= discovery.timeout_ms / 1000
             if connection.is_open:
-                self._end_code(list(settings), has_failed, free)
+                self._end_code(has_failed, free)
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
@@ -279,16 +300,16 @@ class CodeRun(Evaluation):
             self._capture_events()
         return result
 
-    def _close_tables(self) -> None:
-        """Closes the tables that a guarded run must not scan yet, or gives them sentinels.
+    @property
+    def _closes_tables(self) -> bool:
+        """Returns whether the run is guarded, and has a row that is withheld from its caller."""
+        return self._discovery.is_guarded and self._guard.has_withheld_rows
 
-        That is needless while the run has no row that is withheld from its caller.
-        """
+    def _close_tables(self) -> None:
+        """Closes the tables that a guarded run must not scan yet, or gives them sentinels."""
         database = self._database
         discovery = self._discovery
         guard = self._guard
-        if not discovery.is_guarded or not guard.has_withheld_rows:
-            return
         self._recorder.keeps_inserts = True
         plan = self._plan
         loaded = list(filter(None, map(database.entries.table, self._ids)))
@@ -333,26 +354,29 @@ class CodeRun(Evaluation):
         self._database.connection.run("SET LOCAL search_path = pg_catalog")
         return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
 
-    def _end_code(self, settings: list[str], has_failed: bool, free: list[Result]) -> None:
-        """Undoes the `settings` of the run, leaves the client's context, and opens the closed tables. It
+    def _end_code(self, has_failed: bool, free: list[Result]) -> None:
+        """Undoes the settings of the run, leaves the client's context, and opens the closed tables. It
         also notes the sequences that the code has used, and moves the rows that SKIP LOCKED has chosen from `unlocked`
         to the outcome. `free` has the rows of these tables from before the run.
         """
         connection = self._database.connection
-        script = [] if has_failed else [f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)]
-        script += ["DISCARD PLANS", leave_sql(self._database, self._plan.times)]
+        commands = [Command("ROLLBACK TO code")] if has_failed else []
+        commands.append(_set_local(dict.fromkeys(reversed(self._settings))))
+        if self._enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
+            commands.append(_DISCARD_PLANS)
+        commands += commands_of(leave_sql(self._database, self._plan.times))
         if self._guard.closed_ids:
-            script.append(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})")
-        script.append("CALL txstore_used_sequences(NULL)")
-        rollback = "ROLLBACK TO code; " if has_failed else ""  # this undoes the settings too
+            commands.append(Command(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})", scope=None))
+        commands.append(Command("CALL txstore_used_sequences(NULL)"))
         try:
-            ((used,),) = connection.rows(rollback + _unreported(script))
-        except StoreError:  # a plan that stays cached could later run without being reported
+            if self._enter is not None and not has_failed:
+                connection.send_ahead([*commands, *self._read_back_queries()])
+            (used,) = self._run_own(commands)
+        except StoreError:  # the run may have left anything
             connection.close()
             raise
-        connection.sandbox = PlanCacheWatcher()
         self._has_left = True
-        self._locked_ids = used.split()
+        self._locked_ids = (used.get_value(0, 0) or b"").decode().split()
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
         touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
@@ -454,6 +478,10 @@ class ExternalCodeRun(CodeRun, ExternalEvaluation):
     """A run whose rows and changes are in temporary files."""
 
 
-def _unreported(script: list[str]) -> str:
-    """Joins statements that run no code, such as SET, so that PostgreSQL does not report each of them."""
-    return "; ".join(["SET LOCAL debug_print_parse = off", *script, "SET LOCAL debug_print_parse = on"])
+def _set_local(settings: Mapping[str, str | None]) -> Command:
+    """Returns the command that changes these settings in their order. None stands for a default."""
+    return Command("CALL pg_catalog.txstore_set_local($1)", (_json(list(settings.items())),))
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()

@@ -1,15 +1,40 @@
--- Sets what a statement sees of the clock, of its session and of random(), until the rollback. It also begins the
--- counting of effects (60-session.sql). In a dry run, every advisory lock counts as free.
-CREATE PROCEDURE pg_catalog.txstore_begin_statement(now text, statement_time text, session text, seed text, is_dry_run bool)
+-- Sets what a statement sees of the clock, of its session and of random values, until the rollback. It also begins the
+-- counting of effects (60-session.sql). In a dry run, every advisory lock counts as free. A statement that may be
+-- repeated has a `random_key` (62-random.sql) and `clock_readings` (61-clock.sql).
+CREATE PROCEDURE pg_catalog.txstore_begin_statement(now text, statement_time text, session text, seed text, is_dry_run bool,
+        plan_cache_mode text, random_key bytea, clock_readings text)
     SECURITY DEFINER LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$
 DECLARE shown text; BEGIN
-    shown := txstore_real_set_config('txstore.now', now, true);
-    shown := txstore_real_set_config('txstore.statement_time', statement_time, true);
-    shown := txstore_real_set_config('txstore.session', session, true);
-    shown := txstore_real_set_config('txstore.effects', '0', true);
-    shown := txstore_real_set_config('seed', seed, true);
+    shown := txstore_real_set_config('txstore.now', now, true)
+        || txstore_real_set_config('txstore.statement_time', statement_time, true)
+        || txstore_real_set_config('txstore.session', session, true)
+        || txstore_real_set_config('txstore.effects', '0', true)
+        || txstore_real_set_config('seed', seed, true)
+        || txstore_real_set_config('plan_cache_mode', plan_cache_mode, true);
     IF is_dry_run THEN shown := txstore_real_set_config('txstore.dry_run', 'on', true); END IF;
+    IF random_key IS NOT NULL THEN
+        shown := txstore_real_set_config('session_preload_libraries', random_key::text, true)
+            || txstore_real_set_config('txstore.has_random_key', 'on', true)
+            || txstore_real_set_config('txstore.clock_readings', clock_readings, true)
+            || txstore_real_set_config('txstore.clock_scans', pg_stat_get_xact_numscans('txstore_clock'::regclass)::text, true);
+    END IF;
     DISCARD SEQUENCES;
+END $$;
+
+-- Does the work of many SET LOCAL in one command, with its caller's rights. Each item of `settings` has a name and a
+-- value, which is null for the default.
+CREATE PROCEDURE pg_catalog.txstore_set_local(settings jsonb) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    FOR at IN 0 .. jsonb_array_length(settings) - 1 LOOP
+        EXECUTE format('SET LOCAL %I TO %s', settings -> at ->> 0, coalesce(quote_literal(settings -> at ->> 1), 'DEFAULT'));
+    END LOOP;
+END $$;
+
+-- Makes the session forget the plans within the users' routines of these names, each cut off at a double quote.
+CREATE PROCEDURE pg_catalog.txstore_forget_plans(names jsonb) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET plan_cache_mode = force_generic_plan
+    SET enable_seqscan = off AS $$ BEGIN
+    UPDATE pg_proc SET procost = procost WHERE oid >= 16384 AND names ? split_part(proname, '"', 1);
 END $$;
 
 -- It would show the texts of other roles, and the names of our prepared statements (client/prepared.py).

@@ -1,16 +1,9 @@
 -- Lets a run read the times that the run before it has read from clock_timestamp()
--- (docs/architecture/sql.md#functions-and-triggers).
+-- (docs/architecture/sql.md#functions-and-triggers). txstore_begin_statement gets them in microseconds since 1970. Those
+-- of the real clock follow them.
 
 -- This table stays empty. Its scans count the readings, because no exception sets that counter back.
 CREATE TABLE pg_catalog.txstore_clock ();
-
--- Holds until the rollback. The next readings will be these, in microseconds since 1970, and then those of the real clock.
-CREATE PROCEDURE pg_catalog.txstore_replay_clock(readings int8[]) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$
-DECLARE shown text; BEGIN
-    shown := txstore_real_set_config('txstore.clock_readings', array_to_string(readings, ','), true);
-    shown := txstore_real_set_config('txstore.clock_scans', pg_stat_get_xact_numscans('txstore_clock'::regclass)::text, true);
-END $$;
 
 -- Returns the next reading, and reports it to client/connection.py. It ends that after the first 1,000.
 CREATE FUNCTION pg_catalog.txstore_read_clock() RETURNS timestamptz SECURITY DEFINER LANGUAGE plpgsql

@@ -1,13 +1,6 @@
 -- Gives all runs of a statement the same random values (docs/architecture/sql.md#functions-and-triggers). `SET seed`
 -- does that only for random().
-
--- Holds until the rollback. It uses an idle setting that only a superuser can read, because these values become secrets.
-CREATE PROCEDURE pg_catalog.txstore_set_random_key(key bytea) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$
-DECLARE shown text; BEGIN
-    shown := txstore_real_set_config('session_preload_libraries', key::text, true);
-    shown := txstore_real_set_config('txstore.has_random_key', 'on', true);
-END $$;
+-- txstore_begin_statement puts their key into an idle setting that only a superuser can read, because they become secrets.
 
 -- Anybody may call this aggregate, but not its parts. The first one reads the key as the superuser, and the second
 -- runs as the caller. So a role gets only its own values, and never those that a definer will get in the next run.

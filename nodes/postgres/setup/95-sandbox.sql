@@ -53,7 +53,7 @@ UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_
 -- These use only the catalogs, and are analysed again in each run. The sandbox still sees the statements that call them.
 UPDATE pg_proc SET proconfig = proconfig || '{debug_print_parse=off}' WHERE proname IN ('txstore_refuse_code',
     'txstore_mute', 'txstore_unmute', 'txstore_used_sequences', 'txstore_make_immediate', 'txstore_open_tables',
-    'txstore_stand_in', 'txstore_set_random_key');
+    'txstore_stand_in');
 
 -- No routine of a user may pass for one of ours, or change the schema before txstore_begin_recording.
 -- Tools do not see this trigger.

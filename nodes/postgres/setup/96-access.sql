@@ -15,6 +15,8 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'ask_session',
         -- These procedures end a client's role, and refuse to run within code.
         'become', 'lend_role',
+        -- This one can do no more than SET.
+        'set_local',
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'refresh', 'trigrams', 'adapted', 'adapted_statement', 'tokens', 'with_calls', 'run_command', 'call_for',

@@ -139,7 +139,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         return {name for (name,) in superuser.execute(query)}
 
     # The worker calls these while its transaction has a user's role. Users are refused (test_intrusion.py).
-    assert public("prokind = 'p'") == {"txstore_become", "txstore_lend_role"}
+    assert public("prokind = 'p'") == {"txstore_become", "txstore_lend_role", "txstore_set_local"}
     assert public("oid IN (SELECT lanvalidator FROM pg_language)") == set()
     # These run as the superuser, so they must never get an object of a user.
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
@@ -178,7 +178,8 @@ def test_the_roles_of_monitors_open_nothing_of_the_embedded_server(superuser):
 def test_each_role_gets_its_own_random_values(superuser):
     def drawn_by(role: str) -> bytes:
         with superuser.transaction(force_rollback=True):
-            superuser.execute(f"SET seed = 0; CALL txstore_set_random_key('key'); SET LOCAL ROLE {role}")
+            superuser.execute("CALL txstore_begin_statement('', '', '', '0', false, 'auto', 'key', '')")
+            superuser.execute(f"SET LOCAL ROLE {role}")
             return superuser.execute("SELECT txstore_random_block()").fetchone()[0]
 
     assert drawn_by("txstore") == drawn_by("txstore") != drawn_by("pg_monitor")
