@@ -66,7 +66,7 @@ def test_a_repeated_write_takes_one_run_which_alters_no_table_and_discards_no_pl
         assert runs_of(app, EDIT, 4, "edited") == 1
     assert [call.args[1] for call in run.call_args_list] == []
     commands = [call.args[1] for call in sent.call_args_list]
-    assert commands and not [command for command in commands if command.sql.startswith(("ALTER", "DISCARD"))]
+    assert {command.sql.split()[0] for command in commands} & {"INSERT", "ALTER", "DISCARD"} == {"INSERT"}
     assert app.rows("SELECT id, edits FROM docs WHERE id IN (104, 109) ORDER BY id") == [[104, 1], [109, 0]]
 
 

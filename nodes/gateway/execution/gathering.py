@@ -18,7 +18,7 @@ from nodes.core.limits import is_overflow
 from nodes.gateway.execution.postgres_runs import WHOLE, Part, PostgresRuns
 from nodes.gateway.execution.result_pages import ResultPage
 from nodes.gateway.execution.row_marks import lock_chosen
-from nodes.gateway.execution.row_set import GatheredRows
+from nodes.gateway.execution.row_set import GatheredRows, may_use_cache
 from nodes.gateway.execution.scans import ScanReader
 from nodes.gateway.execution.shard_reads import Fetched, TablePages
 from nodes.gateway.execution.state import Execution
@@ -63,6 +63,7 @@ class Gathering:
         self._execution = execution
         self._page = None if page is None else ResultPage(execution, page)
         self._reader = ScanReader(execution)
+        self._loaded_rows = 0  # by all evaluations in memory
 
     async def in_memory(self) -> GatherResult | None:
         """Runs the statement without temporary files. Returns None after an overflow, which leaves no writes behind."""
@@ -72,7 +73,9 @@ class Gathering:
             if self._page is not None:
                 return await self._for_page(self._page, in_files=False)
             if execution.plan.paged_scan < 0 or execution.bound.is_explained or not access.takes_locks:
-                return await self._at_once()
+                outcome = await self._at_once()
+                self._tell_cache()
+                return outcome
             with access.atomic(PAGES_SAVEPOINT):
                 return await self._write_in_pages()
         except TooLarge as error:
@@ -80,6 +83,14 @@ class Gathering:
                 raise
         execution.checks.clear()
         return None
+
+    def _tell_cache(self) -> None:
+        execution = self._execution
+        if may_use_cache(execution):
+            tables = [stored.table for stored in execution.plan.tables]
+            execution.gateway.table_cache.record_gathered(
+                execution.bound.text, tables, execution.reads.user, self._loaded_rows
+            )
 
     async def in_files(self) -> GatherResult:
         """Runs the statement with its large tables in temporary files.
@@ -191,6 +202,7 @@ class Gathering:
         """Returns an evaluation in memory."""
         execution = self._execution
         rows = GatheredRows(execution)
+        self._loaded_rows += sum([batch.row_count for fetched in scans.values() for batch in fetched.batches])
         return _Evaluation(execution, self._reader, PostgresRuns(execution, rows, explains, part), rows, scans)
 
 

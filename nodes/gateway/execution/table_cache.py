@@ -2,7 +2,8 @@
 
 The copies are in the embedded PostgreSQL (nodes/postgres/execution/table_cache.py), so that a large SELECT need not
 move all its rows each time. A read is *large* if the shards scan at least `table_cache_rows` rows for it, or if it
-overflows memory.
+overflows memory. Loading a row into PostgreSQL costs far more than scanning it. So smaller reads count too, once their
+text has gathered so many rows that copying its tables is no great expense beside them.
 
 A table is copied in the background after its second large read. A SELECT whose text has been a large read then reads
 only the changes up to its snapshot. No statement waits for a copy to be made, and none fails because one is lost.
@@ -39,6 +40,8 @@ from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES
 
 MIN_LARGE_READS = 2
+SCANNED_PER_GATHERED = 20  # a shard scans this many rows in the time that it takes to gather and load one
+COPIED_PER_GATHERED = 10  # see `record_gathered`
 MAX_TABLES = 200
 MAX_TEXTS = 2_000
 MAX_ROUNDS = 10  # the copies get this many rounds of changes to reach a snapshot
@@ -85,6 +88,7 @@ class TableCache:
         self._statements = statements
         self._copies: dict[tuple[int, int], TableCopy] = {}  # by id and version
         self._texts: dict[int, None] = {}  # the hashes of the texts of large reads, oldest first
+        self._gathered_rows: dict[int, int] = {}  # by the hash of a text; see `record_gathered`
         self._snapshots = snapshots
         self._due_at = 0  # the tick of the next maintenance
         self._is_busy = False  # the maintenance is running
@@ -116,6 +120,25 @@ class TableCache:
         if table is not None and scanned >= self._host.constants.table_cache_rows:
             self.record_large_read(bound.text, [table], user)
 
+    def record_gathered(self, text: str, tables: list[TableDef], user: int, row_count: int) -> None:
+        """Notes that PostgreSQL has loaded so many rows for a SELECT that is not large, if copies would be faster.
+
+        The read counts as large once the missing copies have at most COPIED_PER_GATHERED times the rows of such reads.
+        """
+        if not row_count < self._host.constants.table_cache_rows <= row_count * SCANNED_PER_GATHERED:
+            return
+        if len(self._gathered_rows) > MAX_TEXTS:
+            self._gathered_rows.clear()
+        total = self._gathered_rows[hash(text)] = self._gathered_rows.get(hash(text), 0) + row_count
+        missing = [self._statements.table_statistics.of(table) for table in tables if self._copy_of(table) is None]
+        are_known = all(statistics.generation for statistics in missing)
+        if are_known and sum([statistics.rows for statistics in missing]) <= total * COPIED_PER_GATHERED:
+            self.record_large_read(text, tables, user)
+
+    def _copy_of(self, table: TableDef) -> TableCopy | None:
+        copy = self._copies.get((table.id, table.version))
+        return copy if copy is not None and copy.ts else None
+
     def record_large_read(self, text: str, tables: list[TableDef], user: int) -> None:
         """Remembers the normalized text, and counts the read for each table. One that is worth a copy gets it soon."""
         if any(table.id == CATALOG_TABLE or table.is_materialized_view for table in tables):
@@ -133,8 +156,8 @@ class TableCache:
 
     def copies_for(self, plan: GatherPlan) -> list[TableCopy]:
         """Returns the copies of all the plan's tables, or [] if one is missing."""
-        candidates = [self._copies.get((stored.table.id, stored.table.version)) for stored in plan.tables]
-        copies = [candidate for candidate in candidates if candidate is not None and candidate.ts]
+        candidates = [self._copy_of(stored.table) for stored in plan.tables]
+        copies = [candidate for candidate in candidates if candidate is not None]
         for copy in copies:
             copy.used_at = self._host.now
         return copies if len(copies) == len(candidates) else []

@@ -304,8 +304,8 @@ class PostgresConnection:
         return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
 
     def rows(self, query: str) -> list[list[str]]:
-        """Returns the rows of our own query. NULL becomes ""."""
-        return [[(cell or b"").decode() for cell in row] for row in cells(self.run(query)[-1])]
+        """Runs our own query, and returns the `texts` of its rows."""
+        return texts(self.run(query)[-1])
 
     def send(self, script: str) -> None:
         """Sends statements that run no code of users, without waiting. The next call skips their results."""
@@ -563,6 +563,11 @@ def cells(result: Result) -> Cells:
     get = result.get_value
     columns = range(result.nfields)
     return [[get(row, column) for column in columns] for row in range(result.ntuples)]
+
+
+def texts(result: Result) -> list[list[str]]:
+    """Returns the rows of our own query. NULL becomes ""."""
+    return [[(cell or b"").decode() for cell in row] for row in cells(result)]
 
 
 def _disk_full(reason: str) -> DiskFull:

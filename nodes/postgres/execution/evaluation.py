@@ -653,6 +653,7 @@ class Evaluation:
                 stored.table,
                 table_rows,
                 runs_code=routines.has_index_with_code(self._database.entries, stored.table),
+                analyses=plan.runs_code or len(plan.scans) > 1,  # a single scan leaves PostgreSQL little to choose
                 projection=plan.loaded_columns.get(at, ()),
             )
             for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))

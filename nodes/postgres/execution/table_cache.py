@@ -21,7 +21,8 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.databases import suffix_of
-from nodes.postgres.client.connection import Result, drop_database
+from nodes.postgres.client.connection import Result, drop_database, texts
+from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
 from nodes.postgres.session.context import leave_sql
@@ -54,6 +55,15 @@ class CopyState(NamedTuple):
     pages: int = 0
 
 
+_READ_STATES = (
+    Command("DELETE FROM txstore_cached WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)"),
+    Command(f"SELECT relation, {', '.join(CopyState._fields)} FROM txstore_cached"),
+)
+# `changes` counts the changed rows, so that `CleanCache` knows when a VACUUM is due.
+_WRITE_STATE = """INSERT INTO txstore_cached AS c VALUES ($1, $2, $3, $4, $5, $6, 0)
+    ON CONFLICT (id) DO UPDATE SET (changed_ts, ts, pages, changes) = ($4, $5, $6, c.changes + $7)"""
+
+
 class LockedCache:
     """Gives access to the copies until `unlock` is called. The constructor evicts those whose tables have changed."""
 
@@ -61,8 +71,7 @@ class LockedCache:
         self.database = database
         self.connection = database.connection
         self.unlock = lock.close
-        self.connection.send("DELETE FROM txstore_cached WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)")
-        state_rows = self.connection.rows(f"SELECT relation, {', '.join(CopyState._fields)} FROM txstore_cached")
+        state_rows = texts(self.connection.fetch(_READ_STATES)[0])
         self._states = {name: CopyState(*map(int, numbers)) for name, *numbers in state_rows}
         self.evict(lambda state: not self.is_current(state.id, state.version))
 
@@ -89,13 +98,12 @@ class LockedCache:
         if added:
             script.append(loader.copy_in(table, [])[0])
             copies.append(loader.copy_in(table, added)[1])
-        script.append(
-            # `changes` counts the changed rows, so that `CleanCache` knows when a VACUUM is due.
-            f"INSERT INTO txstore_cached AS c VALUES ({quote_literal(table.sql_name)}, {', '.join(map(str, state))}, 0)"
-            f" ON CONFLICT (id) DO UPDATE SET (changed_ts, ts, pages) = {state[2:]},"
-            f" changes = c.changes + {max(len(deleted), len(added))}"
-        )
-        self.connection.commit("; ".join(script), copies)
+        values = table.sql_name, *map(str, state), str(max(len(deleted), len(added)))
+        write_state = Command(_WRITE_STATE, values)
+        if script:
+            self.connection.commit("; ".join([*script, script_of([write_state])]), copies)
+        else:
+            self.connection.fetch([write_state])
 
 
 @contextmanager
@@ -288,26 +296,29 @@ class _CachedEvaluation(Evaluation):
         """Takes a snapshot of the copies, and then releases the cache's lock. The first SELECT fixes the snapshot."""
         names = ", ".join([stored.table.sql_name for stored in self._plan.tables])
         begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE"
-        self._read_before = self._rows_read(begin)
-        self._database.connection.run(f"SET LOCAL lock_timeout = 0; {self._session_sql()}")
+        script = f"{begin}; {self._rows_read_sql()}; SET LOCAL lock_timeout = 0; {self._session_sql()}"
+        self._read_before = _numbers(self._database.connection.run(script)[0])
         self._unlock()
         return []
 
     def _execute(self, before: list[Result]) -> GatherResult:
         outcome = super()._execute(before)
-        read_after = self._rows_read(leave_sql(self._database, self._plan.times))
+        script = f"{leave_sql(self._database, self._plan.times)}; {self._rows_read_sql()}"
+        read_after = _numbers(self._database.connection.fetch(commands_of(script))[-1])
         outcome.cached_rows_read = [now - earlier for now, earlier in zip(read_after, self._read_before, strict=True)]
         return outcome
 
-    def _rows_read(self, script: str) -> list[int]:
-        """Runs the script, and returns how many rows and index entries this backend has read of each table.
+    def _rows_read_sql(self) -> str:
+        """Returns the query for how many rows and index entries this backend has read of each table.
 
         These counters may still include earlier transactions, so only a difference within one has a meaning.
         """
         names = [quote_literal(stored.table.sql_name) for stored in self._plan.tables]
-        counters = [f"pg_catalog.txstore_rows_read({name})" for name in names]
-        result = self._database.connection.run(f"{script}; SELECT {', '.join(counters)}")[-1]
-        return [int(result.get_value(0, column) or 0) for column in range(len(counters))]
+        return "SELECT " + ", ".join([f"pg_catalog.txstore_rows_read({name})" for name in names])
 
     def _roll_back(self, filled: dict[str, int]) -> None:
         self._database.roll_back({})
+
+
+def _numbers(result: Result) -> list[int]:
+    return [int(text or 0) for text in texts(result)[0]]

@@ -15,7 +15,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
-from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function
+from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function, texts
 from nodes.postgres.client.prepared import Command, commands_of
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import Evaluation, GatherResult
@@ -265,10 +265,10 @@ class CodeRun(Evaluation):
         rows, it may evaluate definitions that this run has not.
         """
         database = self._database
-        texts = [step.sql for step in self._outcome.replay]
-        texts += [entry.script for entry in database.entries.by_name.values()]
-        texts += [database.names.function(id) for id in self._recorder.functions if int(id) < FIRST_USER_ID]
-        return any(map(_READS_SETTINGS.search, texts))
+        scripts = [step.sql for step in self._outcome.replay]
+        scripts += [entry.script for entry in database.entries.by_name.values()]
+        scripts += [database.names.function(id) for id in self._recorder.functions if int(id) < FIRST_USER_ID]
+        return any(map(_READS_SETTINGS.search, scripts))
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
@@ -376,7 +376,7 @@ class CodeRun(Evaluation):
             connection.close()
             raise
         self._has_left = True
-        self._locked_ids = (used.get_value(0, 0) or b"").decode().split()
+        self._locked_ids = texts(used)[0][0].split()
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
         touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
