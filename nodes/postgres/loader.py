@@ -23,7 +23,7 @@ import msgspec
 
 from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.client.connection import PostgresConnection, Result
+from nodes.postgres.client.connection import PostgresConnection, Result, texts
 from nodes.postgres.client.prepared import Command
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
@@ -180,10 +180,14 @@ def has_insert_trigger(entries: Catalog, table: TableDef) -> bool:
     return any(part.kind == EntryKind.TRIGGER and "INSERT" in part.script.upper() for part in parts)
 
 
-def takes_inserts(entries: Catalog, table: TableDef) -> bool:
+def takes_inserts(database: EmbeddedDatabase, table: TableDef) -> bool:
     """Returns whether `insert_rows` can fill the table, and `select_all_sql` read it, without running a user's code
     and without any preparation.
     """
+    return database.derived((takes_inserts, table.id, table.version), lambda: _takes_inserts(database.entries, table))
+
+
+def _takes_inserts(entries: Catalog, table: TableDef) -> bool:
     if table.is_materialized_view or table.calls_routine or not table.loaded_columns or entries.staged(table):
         return False
     if has_insert_trigger(entries, table) or any(map(_may_run_code, entries.indexes(table))):
@@ -374,12 +378,12 @@ def _printed(type: str, values: list[Value]) -> list[str]:
     to_text: Callable[[Value], str] = types.printer(type)
     if _needs_no_escapes(type):
         return ["\\N" if value is None else to_text(value) for value in values]
-    texts = [value if value is None else to_text(value) for value in values]
+    printed = [value if value is None else to_text(value) for value in values]
     return [
         "\\N"
         if text is None
         else text.replace("\\", "\\\\").replace("\n", "\\n").replace("\r", "\\r").replace("\t", "\\t")
-        for text in texts
+        for text in printed
     ]
 
 
@@ -528,7 +532,8 @@ def updated_rows(
     if not removed or not added:
         return []
     positions = b" ".join([fetched.position for fetched in removed]).decode()
-    ((newest,),) = connection.rows(f"CALL txstore_newest({quote_literal(table.sql_name)}, '{positions}')")
+    (result,) = connection.fetch([Command("CALL txstore_newest($1, $2)", (table.sql_name, positions))])
+    ((newest,),) = texts(result)
     by_ctid = {fetched.position: fetched.row for fetched in added}
     successors = zip(removed, newest.encode().split(), strict=True)
     return [(old.row, by_ctid[position]) for old, position in successors if position in by_ctid]

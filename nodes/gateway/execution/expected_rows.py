@@ -44,8 +44,10 @@ async def read_expected(
         plans: dict[int, ReadPlan] = {}
         for number in ready:
             lookup = waiting.pop(number)
-            if (entry := execution.gateway.catalog.table_of(lookup.table_id)) is not None:
-                plans[number] = await reads.compute(_locate(execution, without_ddl(entry), lookup, by_number))
+            entries = [execution.gateway.catalog.table_of(id) for id in (lookup.table_id, lookup.index_id) if id]
+            if None not in entries:
+                table, *indexes = [without_ddl(entry) for entry in entries if entry is not None]
+                plans[number] = await reads.compute(_locate(execution, IndexedTable(table, indexes), lookup, by_number))
         try:
             all_fetched = await reads.fetch(list(plans.values()))
         except SnapshotTooOld, TooLarge:  # the code may never look at these rows
@@ -63,14 +65,17 @@ def _has_sources(lookup: ExpectedLookup, by_number: dict[int, tuple[TableDef, Pa
 
 
 def _locate(
-    execution: Execution, table: TableDef, lookup: ExpectedLookup, by_number: dict[int, tuple[TableDef, PackedRows]]
+    execution: Execution,
+    stored: IndexedTable,
+    lookup: ExpectedLookup,
+    by_number: dict[int, tuple[TableDef, PackedRows]],
 ) -> PlanRead:
     values = execution.gathered.values
     equal = [_with_value(equal, source, values) for equal, source in zip(lookup.equal, lookup.sources, strict=True)]
     scan = Scan(0, equal=equal)
     sources = {source.column[0]: by_number[source.column[0]] for source in lookup.sources if source.column is not None}
     context = context_of(execution.context, scan, execution.reads.searches is not None)
-    return PlanRead(context, IndexedTable(table), scan, values, execution.plan.parameters, sources)
+    return PlanRead(context, stored, scan, values, execution.plan.parameters, sources)
 
 
 def _with_value(equal: EqualityFilter, source: KeySource, values: list[Value]) -> EqualityFilter:

@@ -323,9 +323,13 @@ class Evaluation:
         database = self._database
         acting = [reference.key.name for reference in self._plan.references if reference.detail.has_action]
         needed = [*entries, *[database.entries.by_name[name] for name in acting]]
-        self._load([*needed, *database.referenced(self._identifiers)])
+        self._load([*needed, *self._referenced()])
         database.refuse_broken(needed)
         return PreparedPlan(commands_of(self._enter_sql()) if self._may_pipeline and self._suits_pipeline() else None)
+
+    def _referenced(self) -> list[TableDef]:
+        """Returns the entries that the statement's text may name."""
+        return self._database.referenced(self._identifiers)
 
     def _suits_pipeline(self) -> bool:
         """Returns whether the plan does not look at PostgreSQL's catalogs, and its tables need no preparation."""
@@ -334,7 +338,7 @@ class Evaluation:
             return False
         if plan.reads_catalogs or plan.reads_estimates or self._may_read_catalogs() or self._may_read_bodies():
             return False
-        return all(loader.takes_inserts(self._database.entries, stored.table) for stored in plan.tables)
+        return all(loader.takes_inserts(self._database, stored.table) for stored in plan.tables)
 
     def _fits_pipeline(self) -> bool:
         """Returns whether the rows of this run are few, and its parameters are known before it begins (`_params`)."""

@@ -154,6 +154,9 @@ class CodeRun(Evaluation):
             if timing != ConstraintTiming.IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
                 self._immediate.append(self._ids[index.name])
 
+    def _referenced(self) -> list[TableDef]:
+        return []  # they belong to its reach
+
     @cached_property
     def _ids(self) -> dict[str, str]:
         """Returns PostgreSQL's ids of all loaded entries, by their names."""

@@ -83,6 +83,11 @@ class Guard:
         A view counts as such code only if the caller's code can query it. The rows of the statement's own plan are
         complete before any run has withheld rows, and that plan fires no trigger unless it writes.
         """
+        names = tuple([entry.name for entry in self._reached])
+        key = Guard, names, self._has_own_code, self._writes, self._database.context
+        return self._database.derived(key, self._find_tables, sum(map(len, names)))
+
+    def _find_tables(self) -> set[str]:
         database = self._database
         kinds = (*ROUTINES, EntryKind.VIEW) if self._has_own_code else ROUTINES
         foreign = [entry for entry in self._reached if entry.kind in kinds and not _is_own(database, entry)]

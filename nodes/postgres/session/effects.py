@@ -52,6 +52,7 @@ _RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
 _STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
 _decode_report = msgspec.json.Decoder(tuple[int, tuple[str, str, str | None]]).decode
+_split_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode  # leaves the values encoded
 _KINDS = {kind.value: kind for kind in EffectKind}
 
 
@@ -97,7 +98,10 @@ def estimates_sql(gathered: GatherStatement) -> list[str]:
 
 def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> str:
     """Returns `Statement.session` as the embedded PostgreSQL needs it, after the effects that it does not know yet."""
-    state: dict[str, Any] = msgspec.json.decode(session or "{}")
+    state: dict[str, Any] = _split_object(session or "{}")
+    # The settings are long, and only effects change them.
+    for key in ("sequences", "settings", "locks", "initial") if earlier else ("sequences",):
+        state[key] = msgspec.json.decode(state.get(key, "{}"))
     values, settings, locks = (state.setdefault(key, {}) for key in ("sequences", "settings", "locks"))
     for effect in earlier:
         lock = f"{effect.name} {effect.value}"

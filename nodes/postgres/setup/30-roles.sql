@@ -32,13 +32,14 @@ DO $$ BEGIN EXECUTE format('CREATE OR REPLACE VIEW pg_catalog.pg_roles AS %s WHE
     replace(pg_get_viewdef('pg_roles'), 'pg_authid.rolsuper', $r$rolsuper OR rolname = 'txstore' AS rolsuper$r$), ';')); END $$;
 
 -- Makes txstore_login a member of this role, or ends that if it is NULL. No other session sees that membership.
--- Its made-up id and grantor keep two workers from waiting for each other. Code cannot call this (95-sandbox.sql).
+-- Its made-up id and grantor keep two workers from waiting for each other. Code cannot get a role by it.
 CREATE PROCEDURE pg_catalog.txstore_lend_role(role regrole) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE id oid := 5000000 + txstore_real_pg_backend_pid(); BEGIN
     IF role IS NULL THEN
         DELETE FROM pg_auth_members WHERE oid = id;
     ELSE
+        PERFORM txstore_refuse_code(false);
         INSERT INTO pg_auth_members VALUES (id, role, 'txstore_login'::regrole, id, false, false, true);
     END IF;
 END $$;
@@ -53,7 +54,8 @@ CREATE PROCEDURE pg_catalog.txstore_become(role regrole) LANGUAGE plpgsql
 END $$;
 
 -- Switches to the client's role. It takes ids, because another worker may have renamed the roles meanwhile.
-CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole) LANGUAGE plpgsql AS $$ BEGIN
+CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole) LANGUAGE plpgsql
+    SET debug_print_parse = off AS $$ BEGIN
     EXECUTE pg_catalog.format('SET LOCAL txstore.role = %s; SET LOCAL txstore.session_role = %s',
         role::pg_catalog.oid, session_role::pg_catalog.oid);
     CALL pg_catalog.txstore_become(role);

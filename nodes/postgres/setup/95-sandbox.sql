@@ -45,10 +45,10 @@ CREATE FUNCTION pg_catalog.txstore_refuse_code(allows_blocks bool) RETURNS void 
 END $$;
 
 -- Each procedure that works as the superuser begins with that check. Grants keep users from all but txstore_lend_role,
--- which we must call while the transaction has a user's role.
+-- which we must call while the transaction has a user's role, and which has the check where it needs it.
 UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_refuse_code(false); %s'
         ELSE E'BEGIN PERFORM txstore_refuse_code(false); %s\n; END' END, prosrc)
-    FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef;
+    FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef AND proname <> 'txstore_lend_role';
 
 -- These use only the catalogs, and are analysed again in each run. The sandbox still sees the statements that call them.
 UPDATE pg_proc SET proconfig = proconfig || '{debug_print_parse=off}' WHERE proname IN ('txstore_refuse_code',
