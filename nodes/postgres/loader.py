@@ -29,7 +29,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.gather.unused_columns import filler_of
-from nodes.sql.routines import has_index_with_code, has_triggers, is_checked_by_routine
+from nodes.sql.routines import has_index_with_code, is_checked_by_routine
 from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TEXT, ColumnDef, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
@@ -117,16 +117,15 @@ def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool 
     return _with_writers_times(f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})")
 
 
-def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], script: list[str]) -> list[str]:
-    """Returns the statements of `script`, enclosed in those that keep the triggers of these tables from firing."""
-    if not (muted := [table for table in tables if has_triggers(database.entries, table)]):
-        return script
-    scripts = [part.script for table in muted for part in database.entries.parts(table)]
-    # The setting changes no catalog, but it does not stop the triggers that are enabled in these ways.
-    if not any(" ENABLE ALWAYS " in sql or " ENABLE REPLICA " in sql for sql in scripts):
-        return ["SET LOCAL session_replication_role = replica", *script, "SET LOCAL session_replication_role = origin"]
+def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], fills: list[Command]) -> list[Command]:
+    """Returns the commands that fill these tables, enclosed in those that keep their triggers from firing.
+
+    The setting session_replication_role would do that too, but each change of it discards all plans.
+    """
+    if not (muted := [table for table in tables if _has_insert_trigger(database.entries, table)]):
+        return fills
     database.vacuum.count_dead_entries(len(muted))
-    return [f"CALL txstore_mute({_array(muted)}::regclass[], false)", *script, "CALL txstore_unmute()"]
+    return [Command(f"CALL txstore_mute({_array(muted)}::regclass[], false)"), *fills, Command("CALL txstore_unmute()")]
 
 
 def _array(entries: Iterable[TableDef]) -> str:
@@ -174,7 +173,7 @@ def copy_in(
     return script + analyze, data.encode()
 
 
-def has_insert_trigger(entries: Catalog, table: TableDef) -> bool:
+def _has_insert_trigger(entries: Catalog, table: TableDef) -> bool:
     """Returns whether loading rows may fire one of the table's triggers."""
     parts = entries.parts(table) if entries.has_code else []
     return any(part.kind == EntryKind.TRIGGER and "INSERT" in part.script.upper() for part in parts)
@@ -190,7 +189,7 @@ def takes_inserts(database: EmbeddedDatabase, table: TableDef) -> bool:
 def _takes_inserts(entries: Catalog, table: TableDef) -> bool:
     if table.is_materialized_view or table.calls_routine or not table.loaded_columns or entries.staged(table):
         return False
-    if has_insert_trigger(entries, table) or any(map(_may_run_code, entries.indexes(table))):
+    if any(map(_may_run_code, entries.indexes(table))):
         return False
     return not is_checked_by_routine(entries, table) and not has_index_with_code(entries, table)
 

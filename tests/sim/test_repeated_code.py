@@ -31,6 +31,8 @@ SCHEMA = (
     """CREATE FUNCTION owner_of(doc int) RETURNS text LANGUAGE plpgsql AS $$
         DECLARE key int := (SELECT owner FROM docs WHERE id = doc);
         BEGIN RETURN (SELECT name FROM owners WHERE id = key); END $$""",
+    "CREATE INDEX ON docs (owner)",
+    "CREATE FUNCTION docs_of(who int) RETURNS int[] RETURN (SELECT array_agg(id) FROM docs WHERE owner = who)",
     "GRANT ALL ON owners, docs, notes TO app",
 )
 EDIT = "UPDATE notes SET body = $2 WHERE id = $1"
@@ -80,6 +82,12 @@ def test_a_repeated_call_follows_its_chain_of_lookups_in_one_run(app: Client) ->
     assert [runs_of(app, OWNER_OF, id) for id in (101, 102, 103)] == [3, 3, 1]
     assert app.response.results[0].rows == [["owner 3"]]
     assert app.rows(OWNER_OF, 99) == [[None]]
+
+
+def test_a_repeated_lookup_by_an_index_takes_one_run(app: Client) -> None:
+    assert [runs_of(app, "SELECT docs_of($1)", owner) for owner in (201, 202, 203)] == [2, 2, 1]
+    assert app.response.results[0].rows == [[[103]]]
+    assert app.rows("SELECT docs_of($1)", 99) == [[None]]
 
 
 @pytest.mark.parametrize(("body", "is_locked"), [("quiet", False), ("invalid", False), ("edited", True)])

@@ -617,15 +617,18 @@ class Evaluation:
         """
         connection = self._database.connection
         plan = self._plan
-        commands = [*commands_of(_BEGIN)]
-        commands += [
+        inserts = [
             loader.insert_rows(stored.table, table_rows, plan.loaded_columns.get(at, ()))
             for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))
             if table_rows
         ]
-        commands += [*queries, *self._session_commands(), *enter]
+        commands = [*commands_of(_BEGIN), *self._without_triggers(inserts), *queries, *self._session_commands(), *enter]
         connection.send_ahead([*commands, *self._commands_ahead()])
         return connection.fetch(commands)
+
+    def _without_triggers(self, fills: list[Command]) -> list[Command]:
+        filled = [stored.table for stored, table_rows in zip(self._plan.tables, self._rows, strict=True) if table_rows]
+        return loader.without_triggers(self._database, filled, fills)
 
     def _commands_ahead(self) -> list[Command]:
         """Returns the first commands of `_execute`, as far as they are known before the tables are filled."""
@@ -665,14 +668,8 @@ class Evaluation:
         ]
         script = [self._begin_sql()]
         script += [loader.suspend_rules_sql(stored.table for stored in plan.tables)] if suspends else []
-        copies = [statement for statement, _ in fills]
-        firing = [
-            stored.table
-            for stored, table_rows in zip(plan.tables, self._rows, strict=True)
-            if table_rows and loader.has_insert_trigger(self._database.entries, stored.table)
-        ]
-        script += copies if suspends else loader.without_triggers(self._database, firing, copies)
-        script.append(script_of(queries))
+        copies = [Command(statement) for statement, _ in fills]
+        script.append(script_of([*(copies if suspends else self._without_triggers(copies)), *queries]))
         if suspends:
             skipped = ["'{}'", *map(self._unused_indexes_sql, self._with_costly_indexes())]
             script.append(self._resume_sql(" || ".join(skipped)))

@@ -5,7 +5,8 @@ setup/. dependencies.py turns them into scans. A plan's *shape* is its tree with
 statement in a loop has one shape and many *executions*. A *version* is a row that the statement has tried to write.
 
 *Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
-anew for their values, or else holds for all values. No cached plan outlives the statement.
+anew for their values, or else holds for all values. No plan of a user's routine outlives the run
+(`PostgresConnection.roll_back`).
 
 Code can forge the report of a version, but that only makes the store read more rows. The reports of probes
 (nested_privileges.py), table locks and events count only if their stack shows that our own function has sent them.

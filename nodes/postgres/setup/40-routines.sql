@@ -67,12 +67,6 @@ DECLARE name text; BEGIN
     END LOOP;
 END $$;
 
--- With this setting, loader.py fills tables without firing their triggers. Tools do not see the privilege.
-GRANT SET ON PARAMETER session_replication_role TO txstore;
-ALTER TABLE pg_parameter_acl RENAME TO txstore_real_pg_parameter_acl;
-CREATE VIEW pg_catalog.pg_parameter_acl AS SELECT *, tableoid FROM txstore_real_pg_parameter_acl WHERE false;
-GRANT SELECT ON pg_catalog.pg_parameter_acl TO PUBLIC;
-
 -- Keeps the triggers of these tables from firing, or those of all tables. It moves their events out of `tgtype`.
 CREATE PROCEDURE pg_catalog.txstore_mute(tables regclass[], also_internal bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN

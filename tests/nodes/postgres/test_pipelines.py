@@ -74,6 +74,17 @@ def test_a_repeated_statement_follows_its_rows_and_its_table(databases):
     assert len(assert_same(databases, query, [1]).rows) == 1
 
 
+@pytest.mark.parametrize("name", ["total", '"to""tal"', '"a.b"."Total"'])
+@pytest.mark.parametrize("body", ["sql AS 'SELECT sum(n) FROM t'", "plpgsql AS 'BEGIN RETURN sum(n) FROM t; END'"])
+def test_each_call_reads_the_rows_of_a_query_whose_plan_postgres_would_keep(databases, name, body):
+    databases.run('CREATE SCHEMA "a.b"')
+    databases.run("CREATE TABLE t (n int PRIMARY KEY)")
+    databases.run(f"CREATE FUNCTION {name}() RETURNS int8 LANGUAGE {body}")
+    for n, total in (1, 1), (2, 3), (3, 6):
+        databases.run("INSERT INTO t VALUES ($1)", [n])
+        assert [list(row) for row in assert_same(databases, f"SELECT {name}()").rows] == [[total]]
+
+
 def test_a_repeated_query_of_the_catalogs_shows_no_check_that_code_has_left(databases):
     databases.run("CREATE TABLE t (id int PRIMARY KEY)")
     databases.run("CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'")
