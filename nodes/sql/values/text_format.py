@@ -24,6 +24,7 @@ _DATETIME = re.compile(
 )
 _TIME = re.compile(_CLOCK + _ZONE, re.ASCII)
 _NUMERIC_DATE = re.compile(r"(\d{1,5})([-./])(\d\d?)\2(\d{1,5})( .*|[Tt].*|)", re.ASCII)
+_MAX_CACHED_CHARACTERS = 64
 _FIRST_SHORT_YEAR = 1970  # a year with one or two digits lies in the century that begins here
 
 
@@ -45,6 +46,10 @@ def _read_datetime(type: str, times: TimeSettings, text: str) -> Value:
     """Reads a DATE, a TIMESTAMP or a TIMESTAMPTZ as microseconds. As in PostgreSQL, a type ignores the parts that it
     lacks.
     """
+    return (_parse_short_datetime if len(text) <= _MAX_CACHED_CHARACTERS else _parse_datetime)(type, times, text)
+
+
+def _parse_datetime(type: str, times: TimeSettings, text: str) -> Value:
     stripped = text.strip(semantics.SPACES)
     match = _DATETIME.fullmatch(stripped) or _DATETIME.fullmatch(_with_iso_date(stripped, times.date_style))
     if match is None:
@@ -60,6 +65,10 @@ def _read_datetime(type: str, times: TimeSettings, text: str) -> Value:
         return datetimes.shifted(micros, -int(offset[0] + offset_seconds[1:]) * 1_000_000)
     is_local = type == schema.TIMESTAMPTZ and times.zone != "" and not offset
     return datetimes.from_local(micros, times.zone) if is_local else micros
+
+
+# A literal is read once to check it and once to bind it, and the rows of a statement often share their times.
+_parse_short_datetime = lru_cache(maxsize=1024)(_parse_datetime)
 
 
 def _read_time(text: str) -> Value:
