@@ -103,7 +103,10 @@ async def _search(reads: ShardReads, search: InlineSelect, run: PlanRun) -> Plan
     operators.estimator = reads.estimator
     is_promising = operators.fallbacks < MAX_FALLBACKS or operators.fallbacks % RETRY_EVERY == 0
     finished = await _try_run(reads, run) if is_promising else None
-    operators.fallbacks = operators.fallbacks + 1 if finished is None else 0
+    if finished is not None:
+        operators.fallbacks = 0
+    elif not reads.estimator.has_guessed:  # otherwise the statistics may soon show it a better path
+        operators.fallbacks += 1
     return finished
 
 

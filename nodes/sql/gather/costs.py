@@ -58,6 +58,7 @@ class Estimator:
     def __init__(self, source: StatisticsSource | None = None, user: int = 0, is_locking: bool = False) -> None:
         self.is_locking = is_locking
         self.context: StatementContext | None = None
+        self.has_guessed = False  # a table was not sampled yet
         self._source = source
         self._user = user
 
@@ -66,7 +67,9 @@ class Estimator:
         if self._source is None:
             return UNKNOWN
         if self.context is None:
-            return self._source.of(table)
+            statistics = self._source.of(table)
+            self.has_guessed |= statistics is UNKNOWN
+            return statistics
         return self._source.shown_to(table, self._user, self.context)
 
     def report(self, table: TableDef, estimated_rows: float | None, found_rows: int) -> None:
