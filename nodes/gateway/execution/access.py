@@ -10,6 +10,7 @@ decides what they mean:
 | `LockingAccess` | is a step of a transaction. This class also has the transaction's state in the gateway |
 | `TxnSnapshotAccess` | reads a snapshot together with the transaction's own writes |
 | `LatestAccess` | is a step that ignores the transaction's snapshot, for the checks of constraints |
+| `CheckingAccess` | is a step of writes that ends with such checks |
 | `PreparingAccess` | is the step that also prepares the transaction |
 """
 
@@ -336,19 +337,17 @@ class LockingAccess(ShardAccess):
         """Returns the timestamp of the snapshot on which the running statement relies so far, or 0."""
         return self.repeatable_ts if self.snapshot is None else self.snapshot.ts
 
-    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        """Runs a step.
+    async def run(self, parts: FragmentsByShard, deadline: int, checks: FragmentsByShard | None = None) -> Rows:
+        """Runs a step, in which the `checks` of constraints follow the `parts`.
 
-        If the statement relies on a snapshot, the step fails with `concurrent_update` when it locks a row that has
-        changed since then.
+        If the statement relies on a snapshot, the step fails with `concurrent_update` when one of the `parts` locks a
+        row that has changed since then.
         """
-        if self.snapshot is None and not self.repeatable_ts:
-            return await self.run_on_latest(parts, deadline)
         ts = self.snapshot_ts
-        checked = {
-            shard: [_unchanged_since(fragment, ts) for fragment in fragments] for shard, fragments in parts.items()
-        }
-        rows = await self.run_on_latest(checked, deadline)
+        step = parts
+        if ts:
+            step = {shard: [_unchanged_since(fragment, ts) for fragment in parts[shard]] for shard in parts}
+        rows = await self.run_on_latest(together([step, checks]) if checks else step, deadline)
         for fragments in parts.values() if self.snapshot is not None else ():
             self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
             # A first fragment without SQL is a plan check. After the snapshot was taken, it locks tables that the
@@ -737,11 +736,11 @@ class _Atomic:
 
 
 def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:
-    """Returns the fragment with the demand that its rows have not changed since `ts`, unless that is 0.
+    """Returns the fragment with the demand that its rows have not changed since `ts`.
 
     A fragment without SQL, such as that of LOCK TABLE, relies on no row.
     """
-    return replace(fragment, unchanged_since=ts) if ts and fragment.sql else fragment
+    return replace(fragment, unchanged_since=ts) if fragment.sql else fragment
 
 
 def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, LockMode]]:
@@ -765,6 +764,21 @@ class LatestAccess(ShardAccess):
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         return await self._locking.run_on_latest(parts, deadline)
+
+
+class CheckingAccess(ShardAccess):
+    """Serves one step whose fragments end with the `checks` on each shard. These read the latest rows."""
+
+    def __init__(self, locking: LockingAccess, checks: FragmentsByShard) -> None:
+        self._locking = locking
+        self._counts = {shard: len(fragments) for shard, fragments in checks.items()}
+
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        starts = {shard: len(fragments) - self._counts.get(shard, 0) for shard, fragments in parts.items()}
+        writes = {shard: parts[shard][:start] for shard, start in starts.items()}
+        return await self._locking.run(
+            writes, deadline, {shard: parts[shard][start:] for shard, start in starts.items()}
+        )
 
 
 class PreparingAccess(ShardAccess):
@@ -798,6 +812,9 @@ class TxnSnapshotAccess(ShardAccess):
 
     def committed_snapshot(self, reads: ReadRouter, user: int) -> SnapshotAccess | None:
         return self.locking.committed_snapshot(reads, user)
+
+    def expect_several_rounds(self) -> None:
+        self._snapshot.expect_several_rounds()
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         self.locking.refuse_buffered(parts)

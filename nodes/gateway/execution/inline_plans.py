@@ -162,6 +162,10 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
             while parts:
+                if run.checks and reads.log is None:  # only writes follow, whose answers it does not need
+                    run.checks = await reads.write_and_check(parts, run.checks)
+                    parts = try_inline(0, partial(rounds.send, {}))
+                    continue
                 begun_us = 0 if reads.log is None else reads.statements.clock_us()
                 answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
                 if reads.log is not None:

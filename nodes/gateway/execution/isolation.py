@@ -191,6 +191,7 @@ class SnapshotSearch:
         """
         access = self._access
         searches = TxnSnapshotAccess(self.begin(), access)
+        searches.expect_several_rounds()
         try:
             with access.atomic(_SAVEPOINT):
                 if has_several_queries and not access.repeatable_ts:

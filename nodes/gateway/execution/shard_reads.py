@@ -10,7 +10,7 @@ refuses unless the statement's catalog entries still have the versions that it w
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
-from nodes.gateway.execution.access import LatestAccess, ShardAccess
+from nodes.gateway.execution.access import CheckingAccess, LatestAccess, LockingAccess, ShardAccess
 from nodes.gateway.execution.read_log import ReadLog
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.gateway.failures.errors import table_changed
@@ -33,7 +33,7 @@ from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.moving import RowSearch
 from nodes.sql.plan import BoundStatement, IndexedTable
-from nodes.sql.schema import CATALOG_TABLE, TableDef
+from nodes.sql.schema import CATALOG_TABLE, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.undo import CountQuery
 from txstore.errors import SnapshotTooOld, TooLarge
@@ -198,7 +198,7 @@ class ShardReads:
         self.touched: dict[tuple[int, str], Fragment] = {}
         self.scanned: dict[int, int] = {}
         self.searched: dict[int, None] = {}
-        self._rounds = access  # runs all other rounds; `check` replaces it for a while
+        self._rounds = access  # runs all other rounds; checks replace it for a while
         self._entries: tuple[tuple[int, int], ...] = ()  # all (id, version) pairs that it relies on
         self._unvalidated: tuple[tuple[int, int], ...] = ()  # those that no shard has checked yet
 
@@ -316,10 +316,37 @@ class ShardReads:
                     self.rows_by_table[fragment.tables[0][0]] += answer.scanned
         return by_shard
 
-    async def write(self, steps: list[msgspec.Raw]) -> None:
-        """Runs the encoded steps of an evaluation, one after the other."""
-        for step in steps:
+    async def write(self, steps: list[msgspec.Raw], checks: Sequence[ConstraintCheck] = ()) -> list[ConstraintCheck]:
+        """Runs the encoded steps of an evaluation, one after the other. The last one is as in `write_and_check`."""
+        for step in steps[:-1]:
             await self.run(_decode_parts(step))
+        return await self.write_and_check(_decode_parts(steps[-1]), checks) if steps else list(checks)
+
+    async def write_and_check(self, step: FragmentsByShard, checks: Sequence[ConstraintCheck]) -> list[ConstraintCheck]:
+        """Runs a step of writes, and returns those of their `checks` that the caller must still run or defer.
+
+        The parents of a few new children are read in the same round, after the writes of each shard. If they all exist,
+        they are locked, and these checks are done.
+        """
+        writer = self.access.writer if self.log is None else None
+        early = [] if writer is None else [check for check in checks if _may_travel(check, writer)]
+        lookups = await self._single_reads(early)
+        if writer is None or not lookups:
+            await self.run(step)
+            return list(checks)
+        parents = reads.together([plan.parts for _, plan in lookups])
+        self._rounds = CheckingAccess(writer, parents)
+        try:
+            answers = await self.run(reads.together([step, parents]))
+        finally:
+            self._rounds = self.access
+        found = {shard: iter(answers[shard][len(step.get(shard, ())) :]) for shard in parents}
+        for check, plan in lookups:
+            batches = _batches(_answers_to(plan, found))
+            self.row_count += sum([batch.row_count for batch in batches])
+            if not _is_proved(check, Fetched(batches)):
+                return list(checks)
+        return [check for check in checks if not any(check is done for done in early)]
 
     async def fetch(self, plans: Sequence[ReadPlan], may_scan: bool = True) -> list[Fetched]:
         """Returns the rows of each read plan. One with an index takes a second round, for the rows that its entries
@@ -409,9 +436,8 @@ class ShardReads:
             raise (too_many_rows([read_plan.table for read_plan in plans]) if is_size else error) from None
         results = []
         for plan in plans:
-            # Each shard answers in the order of the plans. A response's row has the count, the rows and the last key.
-            answered = [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
-            batches = [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
+            answered = _answers_to(plan, answers)
+            batches = _batches(answered)
             counts = [batch.row_count for batch in batches]
             self.row_count += max(sum(counts), sum([response.scanned for _, response in answered]))
             if self.rows_by_table and plan.index is None:
@@ -488,20 +514,51 @@ class ShardReads:
     async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
         """Returns whether one round has shown that all checks hold. False means that they must run in the ordinary way.
 
-        That round also prepares the transaction (before_commit.py), so nothing slow may follow it. It
-        therefore tries only few checks that look up parents by their primary key, and judges the rows on the event
-        loop. It may raise a StoreError.
+        That round also prepares the transaction (before_commit.py), so nothing slow may follow it. It may raise a
+        StoreError.
+        """
+        if (steps := await self._single_reads(checks)) is None:
+            return False
+        answers = await self.fetch([plan for _, plan in steps])
+        return all(_is_proved(check, fetched) for (check, _), fetched in zip(steps, answers, strict=True))
+
+    async def _single_reads(self, checks: Sequence[ConstraintCheck]) -> list[tuple[ConstraintCheck, ReadPlan]] | None:
+        """Returns each check with the one read that usually proves it. Returns None unless the checks are few and look
+        up parents by their primary key, so that the event loop can judge the rows.
         """
         is_large = sum([len(given.keys) for given in checks]) > ONE_ROUND_BYTES
         if is_large or any(given.reason != CheckReason.NEW_CHILDREN for given in checks):
-            return False
+            return None
         steps = [step for step in [await self.compute(self._routed(given)) for given in checks] if step is not None]
         if any(plan.index is not None or not all(map(may_run_inline, plan.parts.values())) for _, plan in steps):
-            return False
-        for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
-            if not try_inline(fetched.size, partial(check.holds_with, fetched.packed)):
-                return False
-        return True
+            return None
+        return steps
+
+
+def _is_proved(check: ConstraintCheck, fetched: Fetched) -> bool:
+    """Returns whether the event loop can tell from the rows of its single read that the check holds."""
+    return bool(try_inline(fetched.size, partial(check.holds_with, fetched.packed)))
+
+
+def _may_travel(check: ConstraintCheck, writer: LockingAccess) -> bool:
+    """Returns whether the check may be a part of its write's round, and would otherwise need one of its own.
+
+    A deferred check must not lock a parent while the transaction waits for its client.
+    """
+    if check.reason != CheckReason.NEW_CHILDREN or not isinstance(check.constraint.detail, ForeignKeyDef):
+        return False
+    is_too_early = writer.session.is_interactive and writer.is_deferred(check)
+    return not is_too_early and bool(writer.without_own_parents([check]))
+
+
+def _answers_to(plan: ReadPlan, answers: dict[str, Iterator[ShardRows]]) -> list[tuple[str, ShardRows]]:
+    """Takes the answers to a plan's fragments, which come next on their shards."""
+    return [(shard, next(answers[shard])) for shard, part in plan.parts.items() for _ in part]
+
+
+def _batches(answered: list[tuple[str, ShardRows]]) -> list[RowBatch]:
+    """Returns the batches of the answers, each of whose rows has the count, the packed rows and the last key."""
+    return [RowBatch(shard, *row[:3]) for shard, response in answered for row in response.rows]
 
 
 class TableScan:

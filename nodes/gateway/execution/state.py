@@ -98,8 +98,7 @@ class Execution:
 
     async def write(self, outcome: GatherResult) -> None:
         """Sends the steps that write an evaluation's changes, also from temporary files, and keeps their checks."""
-        await self.reads.write(outcome.steps)
-        self.checks += outcome.checks
+        self.checks += await self.reads.write(outcome.steps, outcome.checks)
         for name in outcome.change_files:
             content: bytes = await self.reads.compute(ReadTempFile(name))
             await self.write(msgspec.msgpack.decode(content, type=GatherResult))
