@@ -18,6 +18,7 @@ from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.deadlocks import DETECTOR_GROUP
 from nodes.core.txn.gateway.session import SessionState
 from nodes.core.txn.messages import Deadlock, SkipQueue, WaitEdge, WaitGraph, WaitKind
+from nodes.core.txn.priorities import origin_of
 from nodes.gateway.execution.services import Services
 from nodes.gateway.failures.errors import describe_lock, describe_named_lock, key_values
 from nodes.gateway.interactive import InteractiveTxns
@@ -53,22 +54,22 @@ class DeadlockHandler:
         """Returns an edge from each transaction to the internal ones that it waits for, those of a sequence or a
         backfill.
 
-        An internal transaction inherits the priority of the one that it serves, so equal priorities connect the two.
+        An internal transaction inherits the priority of the one that it serves, and its origin connects the two.
         """
         sessions = list(self._gateway.attempts.sessions.values())
-        internal_by_priority = {
-            session.priority: [session.txn] for session in sessions if session.state == SessionState.RUNNING
+        internal_by_origin = {
+            origin_of(session.priority): [session.txn] for session in sessions if session.state == SessionState.RUNNING
         }
         for priority, txn in self._gateway.sequences.slow_txns():
-            internal_by_priority.setdefault(priority, []).append(txn)
-        if not internal_by_priority:
+            internal_by_origin.setdefault(origin_of(priority), []).append(txn)
+        if not internal_by_origin:
             return []
         sessions += [transaction.session for transaction in self._interactive.open.values()]
         return [
             WaitEdge(GATEWAY, session.txn, session.priority, session.is_interactive, WaitKind.INTERNAL_TXN, txn)
             for session in sessions
             if session.state == SessionState.OPEN
-            for txn in internal_by_priority.get(session.priority, [])
+            for txn in internal_by_origin.get(origin_of(session.priority), [])
         ]
 
     def _named_lock_edges(self) -> list[WaitEdge]:
@@ -88,8 +89,9 @@ class DeadlockHandler:
             if wait is not None:
                 kind = WaitKind.QUEUE if wait.is_queued else WaitKind.NAMED_LOCK
                 name = wait.name[:MAX_NAME_CHARACTERS].encode()
+                priority = transaction.session.priority
                 for claim in _vertices(wait.holders):
-                    edges.append(WaitEdge(GATEWAY, transaction.txn, transaction.priority, True, kind, claim, key=name))
+                    edges.append(WaitEdge(GATEWAY, transaction.txn, priority, True, kind, claim, key=name))
         return edges
 
     def on_skip_queue(self, sender: int, message: SkipQueue) -> None:

@@ -28,6 +28,7 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import FENCED
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import SessionState, TxnSession
+from nodes.core.txn.priorities import provisional_priority
 from nodes.gateway.authorization.ownership import ownership_error
 from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.forwarding import Forwarder
@@ -128,7 +129,6 @@ class InteractiveTxn:
         self._host = host = registry.host
         self.txn = txn
         self.id = ids.to_text(txn)
-        self.priority = priority
         self.user = ids.owner_of(txn)
         self.session = TxnSession(
             txn, priority, ids.commit_group_of(txn), host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
@@ -231,6 +231,7 @@ class InteractiveTxn:
         self._accept_call()
         self.held_locks = held_locks
         self.lock_wait = wait
+        self.session.request_priority()  # the detector chooses its victim by that
         skips_queue = self.skips_queue
         self.skips_queue = False
         return skips_queue
@@ -477,7 +478,7 @@ class InteractiveTxn:
         at_anchor = self.session.may_commit_at_anchor and attempts.refuse_outdated(self.txn) is None
         attempt = Attempt(
             self.txn,
-            self.priority,
+            self.session.priority,
             parts={shard: [] for shard in shards},
             deadline=deadline,
             sender=self._host,
@@ -522,7 +523,7 @@ class InteractiveTxn:
         may_read = partial(self._registry.gateway.statements.authorizer.may_read, self.user, self._context)
         error, cause = self._registry.attempts.failure(result, may_read)
         if error.info.outcome == TxnOutcome.DID_NOT_HAPPEN and cause != FENCED:  # a retry can keep this priority
-            error.info.detail = {**error.info.detail, "age": self.priority.hex()}
+            error.info.detail = {**error.info.detail, "age": self.session.priority.hex()}
         self._end(error, cause)
 
     def roll_back(self) -> None:
@@ -697,6 +698,10 @@ class InteractiveTxns:
 
     # -- opening
 
+    def may_open_at_once(self) -> bool:
+        """Returns whether the transaction of an SQL session can do without `fetch_timestamp`."""
+        return self.host.is_ready and self.attempts.has_recent_timestamp()
+
     def fetch_timestamp(self) -> Future[None]:
         """Fetches the timestamp for a new transaction's id. Raises Unavailable unless the node is ready."""
         if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
@@ -704,7 +709,7 @@ class InteractiveTxns:
         return self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
 
     def open_txn(self, user: int, priority: bytes, only_waits: bool, anchor: int, is_remote: bool) -> InteractiveTxn:
-        """Opens a transaction, or raises TooManyRequests. The caller must have awaited `fetch_timestamp`.
+        """Opens a transaction, or raises TooManyRequests. The caller must first await `fetch_timestamp`.
 
         `priority` is that of an earlier try, or b"". A transaction that `only_waits` serves to report a wait for a
         named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0.
@@ -719,7 +724,8 @@ class InteractiveTxns:
             reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{reason}; nothing happened", self.host.constants.interactive_idle_ms // 1000)
         txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user, anchor)
-        self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn), is_remote)
+        priority = priority or (ids.priority_of(txn) if is_remote else provisional_priority(txn))
+        self.open[txn] = InteractiveTxn(self, txn, priority, is_remote)
         self.open[txn].only_waits = only_waits
         return self.open[txn]
 

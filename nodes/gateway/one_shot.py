@@ -382,11 +382,7 @@ class OneShotRequest:
         gateway = self._gateway
         attempts = gateway.attempts
         host = self._host
-        # The id needs a recent timestamp. An attempt in steps also needs a final priority from the start. If it has
-        # none yet, that takes a fresh timestamp (nodes/core/txn/priorities.py).
-        if not attempts.has_recent_timestamp() or (
-            single is None and not (self._priority and priorities.has_timestamp(self._priority))
-        ):
+        if not attempts.has_recent_timestamp():  # for the id
             await attempts.fetch_timestamp(self._deadline)
         # A single shard is its own commit group, unless the gateway must see its vote first or there is a key.
         shards = [] if single is None else list(single.parts)
@@ -418,11 +414,13 @@ class OneShotRequest:
             if not self._needs_steps(outcome):
                 single.record(gateway.statistics)
         else:
-            if not priorities.has_timestamp(self._priority):
-                self._priority = priorities.timestamp_priority(attempts.newest_ts, txn)
-            outcome = await attempt_in_steps(
-                gateway, txn, self._priority, commit_group, record, deadline, self._run_in_steps, self._on_votes
-            )
+            try:
+                outcome = await attempt_in_steps(
+                    gateway, txn, self._priority, commit_group, record, deadline, self._run_in_steps, self._on_votes
+                )
+            finally:
+                if self.locking is not None:  # a retry keeps the priority that the first step has got
+                    self._priority = min(self._priority, self.locking.session.priority)
         del gateway.statistics.current[txn]
         is_committed = isinstance(outcome, Committed)
         if self._checking is not None and not is_committed:

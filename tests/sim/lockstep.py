@@ -54,6 +54,7 @@ class LockstepCluster(SimCluster):
 
     dropped: tuple[type, ...] = ()
     doubled: tuple[type, ...] = ()
+    frames = 0  # counts what the nodes have sent to each other; each frame has one or more messages
 
     @cached_property
     def sent(self) -> Counter[tuple[int, type]]:
@@ -63,6 +64,7 @@ class LockstepCluster(SimCluster):
     def post(self, delay: int, sender: int, peer: int, data: bytes, label: str = "") -> None:
         items = [item for item in peer_codec.decode(data) if not isinstance(item[1], self.dropped)]
         items += [item for item in items if isinstance(item[1], self.doubled)]
+        self.frames += 1
         self.sent.update((code, type(message)) for code, message in items)
         super().post(HOP, sender, peer, peer_codec.encode(items), label)
 

@@ -9,7 +9,7 @@ from nodes.messages import request_codec
 from nodes.pgwire.messages import MessageReader
 from nodes.replicas.driver import Driver
 from tests.sim.env.timeline import MS
-from tests.sim.lockstep import USER, LockstepCluster
+from tests.sim.lockstep import HOP, USER, LockstepCluster
 from tests.support.raw_protocol import query
 from txstore.protocol import relay
 from txstore.protocol.messages import RelayRequest
@@ -56,6 +56,7 @@ class SimServer:
             if isinstance(item, relay.Output):
                 self.sessions[item.pid].outputs.append(item)
                 self.sessions[item.pid].received += item.data
+                self.sessions[item.pid].received_at = self.cluster.timeline.now
             elif isinstance(item, relay.Call) and isinstance(item.question, relay.ReadClusterRows):
                 self.unanswered.append(item)
             elif isinstance(item, relay.Call):
@@ -69,6 +70,7 @@ class SimSession:
         self.pid = pid
         self.outputs: list[relay.Output] = []
         self.received = b""
+        self.received_at = 0
         self._read = 0
 
     def send(self, *messages: bytes | str) -> None:
@@ -109,3 +111,10 @@ class SimSession:
     def run(self, *messages: bytes | str) -> list[Any]:
         self.send(*messages)
         return self.answers()
+
+    def rounds(self, sql: str) -> float:
+        """Returns the round trips between nodes that a query takes. It must succeed."""
+        sent_at = self.server.cluster.timeline.now
+        answers = self.run(sql)
+        assert answers[-1][0].isalpha(), answers
+        return (self.received_at - sent_at) / (2 * HOP)

@@ -1,6 +1,6 @@
 """Counts the round trips of writes that PostgreSQL evaluates, and checks the locks of those that name their keys.
 
-The gateway n1 leads `c1`, and n2 leads the only shard. The priority takes one round trip, and the commit three.
+The gateway n1 leads `c1`, and n2 leads the only shard. The commit takes three round trips.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def test_a_write_reads_nothing_twice(cluster: LockstepCluster, sql: str, first_i
     client = Client(cluster, 1)
     client.isolation = Isolation.READ_COMMITTED
     client.rounds(sql, first_id)
-    assert client.rounds(sql, first_id + 1) == 1 + steps + 3
+    assert client.rounds(sql, first_id + 1) == steps + 3
     assert client.response.results[0].row_count == 1
 
 
@@ -68,7 +68,7 @@ def test_a_trigger_does_not_read_or_refresh_the_row_that_its_statement_has_locke
     client = Client(cluster, 1)
     client.isolation = Isolation.READ_COMMITTED
     rounds = [client.rounds("UPDATE stock SET units = units - 1 WHERE id = $1", 1) for _ in range(4)]
-    assert rounds[-1] == 1 + 8 + 3
+    assert rounds[-1] == 8 + 3
     assert client.rows("SELECT sum(units) FROM moves") == [[-4]]
 
 

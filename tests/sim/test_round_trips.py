@@ -6,12 +6,17 @@ The gateway n1 leads `c1`, the other nodes lead the shards, the plans are known,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 
-from tests.sim.lockstep import Client, lockstep
+from nodes.core.oracle import TimestampResponse
+from tests.sim.env.timeline import MS
+from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
+from tests.sim.sql_sessions import SimServer
 from txstore.protocol import ids
+from txstore.protocol.requests import Request, Statement
 
 BY_KEY = "SELECT id, email, name FROM customers WHERE id = $1 LIMIT 21"
 BY_INDEX = "SELECT id, email, name FROM customers WHERE email = $1 LIMIT 21"
@@ -19,11 +24,13 @@ JOIN = """SELECT l.id, o.total, c.name FROM lines l JOIN orders o ON l.order_id 
 JOIN customers c ON o.customer_id = c.id WHERE l.order_id = $1"""
 INSERT = "INSERT INTO orders (code, total, customer_id) VALUES ($1, $2, $3) RETURNING id"
 SAVE = "UPDATE orders SET code = $1, total = $2, customer_id = $3 WHERE id = $4"
+NOTES = "CREATE TABLE notes (id int PRIMARY KEY, order_id bigint REFERENCES orders, body text)"
+RENAME = "UPDATE customers SET name = 'Eve' WHERE id = {}".format
 
 
 @pytest.fixture(scope="module")
 def client() -> Iterator[Client]:
-    with lockstep(*SCHEMA) as cluster:
+    with lockstep(*SCHEMA, NOTES, roles_sql(), "GRANT ALL ON customers, orders, lines, notes TO app") as cluster:
         yield Client(cluster, 1)
 
 
@@ -67,3 +74,69 @@ def test_a_gateway_decides_in_the_group_that_it_leads_and_needs_one_more_round_f
     writer = Client(client.cluster, node)
     _, rounds = [writer.rounds("UPDATE customers SET name = $1", name) for name in ("Bob", "Eve")]
     assert (ids.commit_group_of(ids.from_text(writer.response.id)), rounds) == (f"c{node}", 3 + (node != 1))
+
+
+def test_a_transfer_takes_three_rounds_and_26_frames(client: Client) -> None:
+    """Two shards get the writes and replicate their prepares, and `c1` replicates the decision.
+
+    Ten frames follow the answer, to end the transaction on the shards. Transfers that run together share frames.
+    """
+    request = Request([Statement("UPDATE orders SET total = total + $1 WHERE id = $2", [n % 2, n], 1) for n in ROWS])
+    transfer = partial(client.driver.gateway.submit, request, 0, False, b"", lambda id: None)
+    client.rounds_of(transfer)
+    with client.cluster.without_ticks():
+        before = client.cluster.frames
+        rounds = client.rounds_of(transfer)
+        assert (client.response.shards, rounds, client.cluster.frames - before) == (["s1", "s2"], 3, 26)
+
+
+def test_a_checkout_takes_a_round_for_each_statement_and_each_id_and_three_to_commit(client: Client) -> None:
+    session = SimServer(client.cluster).connect()
+    for n in (1, 2, 3):
+        order = f"INSERT INTO orders (code, total, customer_id) VALUES ('checkout {n}', 0, {n}) RETURNING id"
+        item = [f"SELECT name FROM customers WHERE id = {n}", RENAME(n), f"INSERT INTO lines (order_id) VALUES ({n})"]
+        rounds = [session.rounds(sql) for sql in ("BEGIN", order, *item, "COMMIT")]
+    assert rounds == [0, 2, 1, 1, 2, 3]
+
+
+@pytest.mark.parametrize("body", ["'inline'", "md5('evaluated by PostgreSQL')"])
+def test_the_check_of_a_foreign_key_travels_with_its_write(client: Client, body: str) -> None:
+    server = SimServer(client.cluster)
+    session, other = server.connect(), server.connect()
+    insert = f"INSERT INTO notes VALUES ({{0}}, {{0}}, {body})".format
+    session.run("BEGIN")
+    assert [session.rounds(insert(n)) for n in ROWS][2:] == [1] * 4
+    assert other.run("SELECT 1 FROM orders WHERE id = 6 FOR UPDATE NOWAIT") == ["55P03"]
+    assert session.run(insert(99), "ROLLBACK") == ["23503", "ROLLBACK"]
+
+
+def test_a_check_that_travels_with_its_write_ignores_the_snapshot(client: Client) -> None:
+    server = SimServer(client.cluster)
+    session, other = server.connect(), server.connect()
+    session.run("BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT 1 FROM notes")
+    other.run("UPDATE orders SET total = 9 WHERE id = 4", "INSERT INTO orders VALUES (77, 'late', 0, 1)")
+    assert session.run("INSERT INTO notes VALUES (1, 4), (2, 77)", "ROLLBACK") == ["INSERT 0 2", "ROLLBACK"]
+
+
+def test_a_first_write_is_answered_only_with_its_priority_so_that_later_transactions_are_younger(
+    client: Client,
+) -> None:
+    """The id of `second` has an older timestamp than that of `first`, and so has its provisional priority."""
+    cluster = client.cluster
+    holder, first, second = [SimServer(cluster, node).connect() for node in (1, 3, 2)]
+    for session in (second, first, holder):
+        session.run("BEGIN", RENAME(1), RENAME(2), "ROLLBACK", "BEGIN")
+    holder.run(RENAME(1))
+    cluster.dropped = (TimestampResponse,)
+    first.send(RENAME(2))
+    cluster.run(MS)
+    cluster.dropped = ()
+    assert not first.has_answered
+    assert first.answers() == ["UPDATE 1"]
+    for session in (second, first):
+        session.send(RENAME(1))
+        cluster.run(30 * MS)
+    holder.run("ROLLBACK")
+    assert (first.answers(), second.has_answered) == (["UPDATE 1"], False)
+    first.run("ROLLBACK")
+    assert second.answers() + second.run("ROLLBACK") == ["UPDATE 1", "ROLLBACK"]

@@ -1,11 +1,13 @@
 """Defines priorities: if two transactions want a lock, the older one comes first (nodes/core/locks.py).
 
-A priority is 20 bytes, compared bytewise: a time, then the unique part of the transaction's id. An interactive
-transaction gets the oracle's time when it begins. A one-shot request saves that round trip and begins with a
-*provisional* priority, which makes it younger than every timestamped transaction. The gateway assigns its timestamp
-after `TIMESTAMP_AFTER_TICKS`, and before any retry.
+A priority is 20 bytes, compared bytewise: a time, then the unique part of the transaction's id. The BEGIN of a remote
+client gets the oracle's time. Every other transaction saves that round trip and begins with a *provisional* priority,
+which makes it younger than every timestamped transaction. One in steps asks the oracle beside its first step, which
+ends only with that answer (gateway/session.py). A single attempt gets its timestamp after `TIMESTAMP_AFTER_TICKS`, and
+before any retry.
 
-*Invariant*: if B begins after A's begin was answered to its client, B is younger, on any two nodes.
+*Invariant*: if B begins after A's begin was answered to its client, B is younger, on any two nodes. The transaction of
+an SQL session begins with its first step.
 *Proof*. A one-shot request is answered only at the end of an attempt. So A is either an interactive transaction or a
 finished attempt that may be retried with its priority. In both cases A has a timestamp that the oracle issued before
 the client was answered. If B has a provisional priority, it is younger by definition. Otherwise the oracle issued B's
@@ -37,9 +39,14 @@ def provisional_priority(txn: bytes) -> bytes:
 
 def timestamp_priority(ts: int, txn: bytes) -> bytes:
     """Returns the priority for `ts`, which the oracle must have issued after the transaction began. `ts` replaces the
-    time in the first eight bytes of the id.
+    time in the first eight bytes of the id, or of an earlier priority.
     """
-    return ts.to_bytes(8, "big") + ids.priority_of(txn)[8:]
+    return ts.to_bytes(8, "big") + origin_of(txn)
+
+
+def origin_of(priority: bytes) -> bytes:
+    """Returns the part of a priority that no timestamp replaces, which tells its first transaction from all others."""
+    return ids.priority_of(priority)[8:]
 
 
 def has_timestamp(priority: bytes) -> bool:

@@ -21,6 +21,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.tasks import Future, Task
 from nodes.recorders.trace import AttemptRecord
+from nodes.sql.gather.reads import FragmentsByShard
 from txstore.errors import StoreError, Unavailable
 
 CANCELLED = "57014"  # query_canceled: the time is up, or nobody waits for the work any more
@@ -85,9 +86,8 @@ async def attempt_in_steps(
         return Aborted(failure)
     last = last_steps(session)
     ended = Future[Any]()
-    attempts.begin(
-        Attempt(txn, priority, {shard: [] for shard in last}, deadline, gateway.host, validate, ended.resolve, last)
-    )
+    parts: FragmentsByShard = {shard: [] for shard in last}
+    attempts.begin(Attempt(txn, session.priority, parts, deadline, gateway.host, validate, ended.resolve, last))
     outcome = await ended
     del attempts.running[txn]
     return outcome

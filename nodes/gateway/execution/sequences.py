@@ -24,6 +24,7 @@ from typing import Any
 
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed
+from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import RefusalCause
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.rpc import RpcClient
@@ -62,7 +63,7 @@ class SequenceAllocator:
         self._waiting: dict[tuple[int, int, int], _Waiters] = {}
         # This maps a sequence's id to the request id of its last draw, and the state after that.
         self._last_draws: dict[int, tuple[int, SequenceState]] = {}
-        self._inherited: list[tuple[Collection[int], bytes]] = []  # the ids and the priority of each `inherit_priority`
+        self._inherited: list[tuple[Collection[int], TxnSession]] = []  # one for each `inherit_priority`
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
 
     def source_for(self, access: ShardAccess) -> SequenceSource:
@@ -77,23 +78,23 @@ class SequenceAllocator:
         It leaves out the sequences that `access` has locked by a schema change. `access` advances those itself
         (`TxnSequences`), so an edge to their transactions would show a deadlock where there is none.
         """
-        ids = [id for id in used if id not in access.sequences]
-        priority = access.session.priority
-        for attempt, id in self._running.items():
-            if id in ids and priority < attempt.priority:  # the lower value is the older, and wins
-                attempt.set_priority(priority)
-        self._inherited.append((ids, priority))
+        inherited = [id for id in used if id not in access.sequences], access.session
+        self._inherited.append(inherited)
         try:
             yield
         finally:
-            self._inherited.remove((ids, priority))
+            self._inherited.remove(inherited)
+
+    def _oldest(self, sequence_id: int, own: bytes) -> bytes:
+        """Returns the oldest of a sequence's `own` priority and those that it inherits, which is the lowest value."""
+        return min([own, *[session.priority for ids, session in self._inherited if sequence_id in ids]])
 
     def slow_txns(self) -> list[tuple[bytes, bytes]]:
         """Returns (inherited priority, id) for the sequences' transactions that have run for over a tick
         (deadlocks.py).
         """
         slow = [(attempt.txn, id) for attempt, id in self._running.items() if attempt.begun_at < self._host.now - 1]
-        return [(priority, txn) for txn, id in slow for ids, priority in self._inherited if id in ids]
+        return [(session.priority, txn) for txn, id in slow for ids, session in self._inherited if id in ids]
 
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
         """Takes `count` consecutive values, and returns the state before them. With 0, it only reads the state.
@@ -103,6 +104,9 @@ class SequenceAllocator:
         shard = sequences.shard_of(sequence, self._host.shards)
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
         taken.cancellers.append(lambda: None)  # the wait can be cancelled, but the shared draw goes on
+        for attempt, id in self._running.items():
+            if id == sequence.id and (priority := self._oldest(id, attempt.priority)) != attempt.priority:
+                attempt.set_priority(priority)
         key = sequence.id, sequence.version, lock_timeout_ms
         is_idle = key not in self._waiting
         self._waiting.setdefault(key, []).append((count, deadline, taken))
@@ -207,8 +211,7 @@ class SequenceAllocator:
             shard = sequences.shard_of(sequence, host.shards)  # it may have split
             txn = attempts.new_txn_id(shard, 0)
             ended = Future[Any]()
-            inherited_priorities = (inherited for ids, inherited in self._inherited if sequence.id in ids)
-            priority = min([priorities.provisional_priority(txn), *inherited_priorities])
+            priority = self._oldest(sequence.id, priorities.provisional_priority(txn))
             attempt = Attempt(
                 txn,
                 priority,

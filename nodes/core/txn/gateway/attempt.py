@@ -77,6 +77,9 @@ class Sender(Protocol):
 
     def send(self, node: int, target: str, message: Any) -> None: ...
 
+    def timestamp(self, callback: Callable[[int], None]) -> None:
+        """Calls `callback` with a timestamp that the oracle issues after this call."""
+
     def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         """Adds a step to the trace of `txn` (nodes/core/trace_events.py)."""
 

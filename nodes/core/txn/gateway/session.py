@@ -11,7 +11,8 @@ If a step `prepares` all shards and no other one follows, the Attempt only has t
 A shard's leader keeps the transaction's locks and writes only in memory, and numbers that state with an *incarnation*.
 
 *Invariants*: a shard's first answer fixes its incarnation, and only the leader of that incarnation can run later steps.
-After DONE, the session sends no step. It never sends a commit, which is left to its Attempt.
+No step ends while the priority is provisional (priorities.py). After DONE, the session sends no step. It never sends a
+commit, which is left to its Attempt.
 See docs/architecture/transactions.md#interactive-transactions.
 """
 
@@ -35,9 +36,11 @@ from nodes.core.txn.messages import (
     Refused,
     RestartStep,
     StepResponse,
+    UpdatePriority,
     WaitEdge,
     is_concurrent_update,
 )
+from nodes.core.txn.priorities import has_timestamp, timestamp_priority
 from nodes.sql.fragments import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
@@ -83,6 +86,8 @@ class TxnSession:
     ) -> None:
         self.txn = txn
         self.priority = priority
+        self._needs_timestamp = not has_timestamp(priority)  # and has not asked for it yet
+        self._outdated_shards: list[str] = []  # they know only the provisional priority
         self.state = SessionState.OPEN
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.is_interactive = False  # see Execute
@@ -103,6 +108,20 @@ class TxnSession:
         self._deadline = 0
         self._step_shards: list[str] = []
         self._callback: StepCallback | None = None
+
+    # -- priority
+
+    def request_priority(self) -> None:
+        """Asks the oracle for the time that replaces a provisional priority, unless it has done so."""
+        if self._needs_timestamp:
+            self._needs_timestamp = False
+            self._sender.timestamp(self._on_timestamp)
+
+    def _on_timestamp(self, ts: int) -> None:
+        """The shards learn the priority from their next step, or else at the next tick."""
+        self.priority = timestamp_priority(ts, self.priority)
+        self._outdated_shards = list(self.shards)
+        self._on_answered()
 
     # -- steps
 
@@ -133,6 +152,7 @@ class TxnSession:
         self._prepares = prepares
         self._needs_two_phases |= prepares
         self._is_giving_way = False
+        self.request_priority()
         for shard, fragments in parts.items():
             self.statement_shards[shard] = None
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
@@ -179,8 +199,10 @@ class TxnSession:
         self._on_answered()
 
     def _on_answered(self) -> None:
+        if self.state != SessionState.RUNNING or not has_timestamp(self.priority):
+            return
         responses = [self.shards[shard].response for shard in self._step_shards]
-        if self.state == SessionState.RUNNING and all(response is not None for response in responses):
+        if all(response is not None for response in responses):
             self._end_step([response for response in responses if response is not None])
 
     def _end_step(self, responses: list[StepResponse]) -> None:
@@ -271,10 +293,13 @@ class TxnSession:
 
     def tick(self) -> None:
         """Aborts at the deadline of the running step, and until then repeats its unanswered messages."""
+        while self._outdated_shards and self.state != SessionState.DONE:
+            self._sender.to_leader(self._outdated_shards.pop(), UpdatePriority(self.txn, self.priority))
         if self.state != SessionState.RUNNING:
             return
         if self._sender.now >= self._deadline:
-            unanswered = ", ".join(shard for shard in self._step_shards if self.shards[shard].response is None)
+            silent = [shard for shard in self._step_shards if self.shards[shard].response is None]
+            unanswered = ", ".join(silent) or "the oracle"
             error = ErrorInfo("aborted", f"{unanswered} did not answer by the deadline of a statement", "57014")
             self._abort(Refused(self.txn, "", RefusalCause.ENDED, error=error))
             return

@@ -95,7 +95,8 @@ class Requester:
         horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
         if priority and ids.time_of(priority) < horizon:
             priority = b""
-        await self._fetch_timestamp(deadline_after(self.gateway.host.now, timeout_ms))
+        if not self.gateway.interactive.may_open_at_once():
+            await self._fetch_timestamp(deadline_after(self.gateway.host.now, timeout_ms))
         txn = self.gateway.interactive.open_txn(self.user, priority, only_waits, anchor, is_remote=False)
         txn.record.comment = self.comment
         txn.loops = self.loops
