@@ -4,8 +4,8 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 
     UPDATE orders SET data = data || '{"paid": true}' WHERE customer_id = 7
 
-1. *Plan.* `StatementRun._plan` has the text bound to its cached plan (statements.py). It names no primary key, so the
-   statement will search a snapshot, and lock only the rows that it changes (isolation.py).
+1. *Plan.* `StatementRun.run` has the text bound to its cached plan (statements.py). It names no primary key, so
+   `Searcher` lets it search a snapshot, and lock only the rows that it changes (isolation.py).
 2. *Choose.* There are three evaluators, and `Executor` takes the first that can run it:
 
    | evaluator | takes | see |
@@ -18,10 +18,11 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 3. *Supply.* A worker runs the text on these rows. Had the update changed a key, it would ask for the rows that refer to
    it, and run again with them (supply_loop.py). Its changes are then written by key, and checked (state.py).
 4. *Restart.* Another transaction has changed one of the orders meanwhile, so its shard refuses the write. The steps are
-   undone, and `StatementRun._prepare_restart` lets the statement run again in a new snapshot, with the locks it has.
+   undone, and `StatementRun.prepare_restart` lets the statement run again in a new snapshot, with the locks it has.
 
-A request that only reads, or that commits in one round, has no steps to undo. It calls `Executor` or sends its
-fragments itself, and restarts as a whole (nodes/gateway/one_shot.py). See docs/architecture/sql.md.
+Outside a transaction, `StatementRun.read` plans the statements of a one-shot request, and evaluates them at its
+snapshot (request_snapshot.py). If they need locks, the request first tries to send their plans with its commit
+(single_round.py), and otherwise runs them as above. See docs/architecture/sql.md.
 """
 
 from __future__ import annotations

@@ -9,27 +9,28 @@ PostgreSQL cannot ask the shards while it runs. So a worker gets a *task* with a
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.failures.errors import StalePlan
 from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.tasks import EvaluationTask
 from nodes.postgres.routines.discovery import CodeResult
 
-Supply = Callable[[Any], Awaitable[Any]]
-"""Gets what the outcome of a run lacks. Returns the task of the next run, or None if this one counts."""
 
+async def evaluate[T](
+    reads: ShardReads, task: EvaluationTask[T], supply: Callable[[T], Awaitable[EvaluationTask[T] | None]] | None = None
+) -> T:
+    """Has workers run the `task`, and returns the outcome of the run that counts.
 
-async def evaluate(reads: ShardReads, task: Any, supply: Supply | None = None) -> Any:
-    """Has workers run the `task`, and then those that `supply` returns. Returns the outcome of the last one.
-
-    Raises StalePlan if the catalog has changed since the statement was planned.
+    `supply` gets what an outcome lacks, and returns the task of the next run, or None if it lacks nothing. Raises
+    StalePlan if the catalog has changed since the statement was planned.
     """
     while True:
-        outcome = await reads.compute(task)
+        outcome: T | None = await reads.compute(task)
         result = outcome.result if isinstance(outcome, CodeResult) else outcome
-        if result is None or (isinstance(result, GatherResult) and result.is_stale):
+        if outcome is None or (isinstance(result, GatherResult) and result.is_stale):
             raise StalePlan(0)
-        task = None if supply is None else await supply(outcome)
-        if task is None:
+        next_task = None if supply is None else await supply(outcome)
+        if next_task is None:
             return outcome
+        task = next_task

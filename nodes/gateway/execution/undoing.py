@@ -23,7 +23,8 @@ async def judge_undo(execution: Execution) -> GatherResult:
     for_update = msgspec.structs.replace(execution.context, writes=reads.access.takes_locks, max_rows=0)
     (present,) = await reads.fetch([await reads.compute(LocateChanged(for_update, gathered))])
     task = JudgeRows(execution.context, gathered, present.packed, is_preview=not for_update.writes)
-    judgement: Judgement = await evaluate(reads, task, partial(_supply_values, execution, task))
+    judgement = await evaluate(reads, task, partial(_supply_values, execution, task))
+    assert isinstance(judgement, Judgement), "the last run has got its values"
     findings = [judgement.findings]
     for query in judgement.count_queries:
         scan = TableScan(reads, query, execution.context.max_rows)
