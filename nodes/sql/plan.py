@@ -125,7 +125,7 @@ class InsertPlan(msgspec.Struct, array_like=True, tag="insert", frozen=True):
 # -- gathered statements
 
 
-class IndexedTable(msgspec.Struct, array_like=True):
+class IndexedTable(msgspec.Struct, array_like=True, frozen=True):
     """Holds a table and those of its indexes that have rows."""
 
     table: TableDef
@@ -153,7 +153,7 @@ class EqualityFilter(msgspec.Struct, array_like=True):
     is_cast: bool = False
 
 
-class RangeFilter(msgspec.Struct, array_like=True):
+class RangeFilter(msgspec.Struct, array_like=True, frozen=True):
     """Says that a scan only needs rows in which `compared` `operator` `computed` holds, such as `price < ?1`.
 
     `compared` is the engine's expression over the row, and `computed` gives the bound from the parameters.
@@ -164,7 +164,7 @@ class RangeFilter(msgspec.Struct, array_like=True):
     computed: ShardSql
 
 
-class JoinedRange(msgspec.Struct, array_like=True):
+class JoinedRange(msgspec.Struct, array_like=True, frozen=True):
     """Says that a scan only needs rows in which `compared` `operator` holds for some value of another scan.
 
     `source` is as in `EqualityFilter`. See gather/joined_ranges.py.
@@ -175,7 +175,7 @@ class JoinedRange(msgspec.Struct, array_like=True):
     source: tuple[int, int]
 
 
-class Recursion(msgspec.Struct, array_like=True):
+class Recursion(msgspec.Struct, array_like=True, frozen=True):
     """Says that a scan only needs rows whose `column` has a value of the source `first`, or of the column `following`
     in another such row. `first` is like `EqualityFilter.source`. See gather/recursion.py.
     """
@@ -185,7 +185,7 @@ class Recursion(msgspec.Struct, array_like=True):
     following: int
 
 
-class SortKey(msgspec.Struct, array_like=True):
+class SortKey(msgspec.Struct, array_like=True, frozen=True):
     """Describes one key of an ORDER BY. `column` is a position in the table."""
 
     column: int
@@ -193,7 +193,7 @@ class SortKey(msgspec.Struct, array_like=True):
     nulls_first: bool
 
 
-class FirstMatches(msgspec.Struct, array_like=True):
+class FirstMatches(msgspec.Struct, array_like=True, frozen=True):
     """Says that a scan needs only its first rows for each value of `column`, or of all if that is -1.
 
     The other fields are as in `TopN`. See gather/first_matches.py.
@@ -224,7 +224,7 @@ class TokenOperator(StrEnum):
     STRICT_WORD_SIMILAR = "strict word similar"
 
 
-class TokenCondition(msgspec.Struct, array_like=True):
+class TokenCondition(msgspec.Struct, array_like=True, frozen=True):
     """Combines its `parts`, or else tests the `key` of an inverted `index`, a position in `IndexedTable.indexes`.
 
     `operand` is a column of `TokenSearch.sql`. So many `guards` follow it, each a pair of columns that must be equal.
@@ -238,7 +238,7 @@ class TokenCondition(msgspec.Struct, array_like=True):
     guards: int = 0
 
 
-class TokenSearch(msgspec.Struct, array_like=True):
+class TokenSearch(msgspec.Struct, array_like=True, frozen=True):
     """Holds a `condition` that the rows of a scan satisfy (gather/token_conditions.py).
 
     PostgreSQL computes its operands by `sql`, which takes the statement's `parameters` at these positions.
@@ -286,7 +286,7 @@ class Scan(msgspec.Struct, array_like=True):
         return joined if self.recursion is None else [*joined, self.recursion.first]
 
 
-class KeySearch(msgspec.Struct, array_like=True):
+class KeySearch(msgspec.Struct, array_like=True, frozen=True):
     """Finds primary keys of a table, as the values of `columns` in the rows of the last of its `scans`.
 
     Each scan but the first is joined with the one before it. Their numbers are their positions in this list.
@@ -296,7 +296,7 @@ class KeySearch(msgspec.Struct, array_like=True):
     columns: list[int]
 
 
-class UnionFilter(msgspec.Struct, array_like=True):
+class UnionFilter(msgspec.Struct, array_like=True, frozen=True):
     """Says that `scan` needs only the keys that one search from each of the `branches` finds (gather/unions.py).
 
     The `rivals` are the ways to find its rows without that. The first one reads the scan by itself.
@@ -337,7 +337,7 @@ class TopN(msgspec.Struct, array_like=True):
         return self.offset_parameter >= 0 or self.offset_start >= 0
 
 
-class PagedScan(msgspec.Struct, array_like=True):
+class PagedScan(msgspec.Struct, array_like=True, frozen=True):
     """Says that a SELECT can run page by page over the rows of `scan` in this `order`, which has no ties."""
 
     scan: int
@@ -610,7 +610,7 @@ class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     gain: IndexGain
 
 
-class Plan(msgspec.Struct, array_like=True):
+class Plan(msgspec.Struct, array_like=True, frozen=True):
     """Describes one statement.
 
     `parameters` has the types of the parameters, and `names` their names if they are written as `:name`. `changed`

@@ -19,12 +19,13 @@ the server.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.graphs import closure
 from nodes.postgres.catalog.bodies import adapted_block
@@ -157,12 +158,10 @@ def analyse(
         else:
             plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us, planner)
             numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
-            plan.generic_text = generic_text(numbered)
+            plan = replace(plan, generic_text=generic_text(numbered))
         entry = database.entries.database
-        plan.database = [(entry.name, entry.id, entry.version)]
-        plan.namespace = database.entries.namespace
-        _deny_if_closed(database, plan)
-        return plan
+        plan = replace(plan, database=[(entry.name, entry.id, entry.version)], namespace=database.entries.namespace)
+        return _denied_if_closed(database, plan)
     except RecursionError:
         raise TooLarge("this statement is nested too deeply: write it with fewer levels", sqlstate="54001") from None
     finally:
@@ -215,11 +214,9 @@ def _analyse(
     if edits := literals + (date_parameters(stmt.sql, query, database.names.function) if plan.parameters else []):
         stmt = stmt.edited(edits)
         plan, query = describe(database, stmt.sql)
-    plan.text = normalized(sql)
-    plan.names = stmt.names
-    plan.is_reusable = not literals
+    plan = replace(plan, text=normalized(sql), names=stmt.names, is_reusable=not literals)
     if stmt.is_explained:
-        _mark_explained(database, plan, sql, query)
+        plan = _as_explained(database, plan, sql, query)
 
     runs_code = plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query)
     _refuse_named_sizes(database, query, runs_code)
@@ -229,60 +226,60 @@ def _analyse(
 
 
 def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: TypedStatement | None = None) -> Plan:
-    """Completes `typed.plan`, and returns it. For a template, `written` is the statement with its literals."""
+    """Returns `typed.plan` completed. For a template, `written` is the statement with its literals."""
     _, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
     if runs_code:
-        _plan_code(database, plan, stmt.sql, query)
-        if stmt.is_explained:
-            _settle_explained(plan)
-        return plan
+        return _settle_explained(_plan_code(database, plan, stmt.sql, query))
     generic_plan = cache(partial(_generic_plan, database, stmt.sql, referenced))
-    permission_checks.check(database, plan, query, referenced, generic_plan)
+    plan = permission_checks.check(database, plan, query, referenced, generic_plan)
     if plan.denial is not None:
         return plan
 
     # Try pushdown first. The statement is gathered if that fails, or if an index or pages may serve it better.
-    table = None if _row_types(plan, referenced) else _plan_pushdown(database, plan, query)
-    if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
-        plan.pushdown = None
-    if auxiliary := _auxiliary_entries(database, query):
-        plan.pushdown = None  # a shard would check only the table's version, and miss a change of these entries
+    plan, table = (plan, None) if _row_types(plan, referenced) else _plan_pushdown(database, plan, query)
+    # A shard would check only the table's version, and miss a change of these entries.
+    auxiliary = _auxiliary_entries(database, query)
+    if auxiliary or (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
+        plan = replace(plan, pushdown=None)
     searches: GatherPlan | None
     if (
         plan.pushdown is None
         or (in_pages and plan.kind == PlanKind.SELECT)
         or _may_use_index(database, plan, table, query)
     ):
-        searches = _plan_gathered(database, typed, generic_plan())
+        plan, searches = _plan_gathered(database, typed._replace(plan=plan), generic_plan())
         searches.filters_by_calls = bool(searches.has_effects or searches.sequences) and filters_by_calls(
             database, query
         )
-        plan.entries += [(entry.name, entry.id, entry.version) for entry in auxiliary]
+        plan = replace(plan, entries=plan.entries + _versions_of(auxiliary))
     else:
-        searches = _searches_of_pushdown(database, typed, generic_plan)
+        searches = _searches_of_pushdown(database, typed._replace(plan=plan), generic_plan)
     if searches is not None and not stmt.is_explained:
-        plan.wanted_indexes = wanted_indexes(searches, query)
-    if stmt.is_explained:
-        _settle_explained(plan)
+        plan = replace(plan, wanted_indexes=wanted_indexes(searches, query))
+    plan = _settle_explained(plan)
     if plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
             _bind_in_advance(database, plan, plan.gathered, table, query)
-    plan.outline = outline(plan)
+    plan = replace(plan, outline=outline(plan))
     written = written or typed  # a new overload of a function could take a literal, but not a typed parameter
-    _add_name_dependencies(database, plan, identifiers, written.query, written.stmt.sql)
-    return plan
+    return _with_name_dependencies(database, plan, identifiers, written.query, written.stmt.sql)
 
 
-def _deny_if_closed(database: EmbeddedDatabase, plan: Plan) -> None:
-    """Gives the plan a `denial` if it writes to a database that a move has closed.
+def _versions_of(entries: Iterable[TableDef]) -> list[tuple[str, int, int]]:
+    """Returns the entries as in `Plan.entries`, each once."""
+    return list(dict.fromkeys([(entry.name, entry.id, entry.version) for entry in entries]))
+
+
+def _denied_if_closed(database: EmbeddedDatabase, plan: Plan) -> Plan:
+    """Returns the plan with a `denial` if it writes to a database that a move has closed.
 
     What its code writes shows only when that runs (nodes/gateway/execution/code.py).
     """
     if plan.denial is not None or (plan.is_explained and not plan.is_carried_out):
-        return
+        return plan
     names = plan.changed + ([] if plan.gathered is None else plan.gathered.changed_names)
-    if (refusal := write_refusal(database.entries.database, database.context, names)) is not None:
-        plan.denial = refusal.info
+    refusal = write_refusal(database.entries.database, database.context, names)
+    return plan if refusal is None else replace(plan, denial=refusal.info)
 
 
 def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
@@ -311,16 +308,17 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
     # A restore adds the foreign keys afterwards, and the source of a move has checked them.
     foreign_keys = entries.foreign_keys(table) if kind in (PlanKind.JUDGE_UNDO, PlanKind.UNDO) else []
     names = list(dict.fromkeys([table.name, *[related for key in foreign_keys for related in key.depends_on[:2]]]))
-    plan = Plan(kind, sql, list(parameters), changed=[] if kind == PlanKind.JUDGE_UNDO else [table.name])
-    plan.gathered = gathered = GatherPlan(sql, plan.parameters, [], written=[0], context=database.context)
-    for used in [entries.by_name[used_name] for used_name in names]:
-        plan.entries.append((used.name, used.id, used.version))
-        gathered.tables.append(IndexedTable(without_ddl(used), list(map(without_ddl, entries.indexes(used)))))
+    tables = [entries.by_name[used_name] for used_name in names]
+    gathered = GatherPlan(sql, list(parameters), [], written=[0], context=database.context)
+    gathered.tables = [
+        IndexedTable(without_ddl(used), list(map(without_ddl, entries.indexes(used)))) for used in tables
+    ]
     for key in foreign_keys:
         child, parent = map(names.index, key.depends_on[:2])
         gathered.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
-    _add_name_dependencies(database, plan, set(), {"": kind})
-    return plan
+    changed = [] if kind == PlanKind.JUDGE_UNDO else [table.name]
+    plan = Plan(kind, sql, gathered.parameters, entries=_versions_of(tables), changed=changed, gathered=gathered)
+    return _with_name_dependencies(database, plan, set(), {"": kind})
 
 
 def _plan_set_sequences(database: EmbeddedDatabase, sql: str) -> Plan:
@@ -328,12 +326,11 @@ def _plan_set_sequences(database: EmbeddedDatabase, sql: str) -> Plan:
     entries = database.entries
     names = msgspec.json.decode(sql.removeprefix(SET_SEQUENCES), type=list[str])
     sequences = [_relation_named(entries, name, EntryKind.SEQUENCE) for name in names]
-    plan = Plan(PlanKind.SET_SEQUENCES, SET_SEQUENCES.strip(), [BYTEA], changed=[entry.name for entry in sequences])
-    plan.entries = [(entry.name, entry.id, entry.version) for entry in sequences]
-    plan.gathered = GatherPlan(plan.text, plan.parameters, [], context=database.context)
-    plan.gathered.tables = [IndexedTable(without_ddl(entry)) for entry in sequences]
-    _add_name_dependencies(database, plan, set(), {"": plan.kind})
-    return plan
+    tables = [IndexedTable(without_ddl(entry)) for entry in sequences]
+    gathered = GatherPlan(SET_SEQUENCES.strip(), [BYTEA], tables, context=database.context)
+    plan = Plan(PlanKind.SET_SEQUENCES, gathered.sql, gathered.parameters, entries=_versions_of(sequences))
+    plan = replace(plan, changed=[entry.name for entry in sequences], gathered=gathered)
+    return _with_name_dependencies(database, plan, set(), {"": plan.kind})
 
 
 def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
@@ -344,38 +341,38 @@ def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
     return entry
 
 
-def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:
-    """Marks the plan as an EXPLAIN. Raises NotSupported if that would reveal what a view hides."""
-    plan.is_explained = True
-    plan.is_carried_out = text.asks_to_analyze(sql)  # until `_settle_explained`
-    plan.explain_format = text.explain_format(sql)
+def _as_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
+    """Returns the plan marked as an EXPLAIN. Raises NotSupported if that would reveal what a view hides."""
+    is_carried_out = text.asks_to_analyze(sql)  # until `_settle_explained`
+    plan = replace(plan, is_explained=True, is_carried_out=is_carried_out, explain_format=text.explain_format(sql))
     relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
     permission_checks.refuse_explaining_barriers(database, relation_ids)
+    return plan
 
 
-def _settle_explained(plan: Plan) -> None:
+def _settle_explained(plan: Plan) -> Plan:
     """Decides whether an EXPLAIN carries out its statement, or changes nothing. A plain query needs no choice."""
     gathered = plan.gathered
     has_effects = gathered is not None and (gathered.runs_code or gathered.has_effects or bool(gathered.sequences))
-    plan.is_carried_out = plan.is_carried_out and (bool(plan.changed) or has_effects)
-    if not plan.is_carried_out:
-        plan.changed = []
+    if not plan.is_explained or (plan.is_carried_out and (plan.changed or has_effects)):
+        return plan
+    return replace(plan, is_carried_out=False, changed=[])
 
 
-def _add_name_dependencies(
+def _with_name_dependencies(
     database: EmbeddedDatabase, plan: Plan, identifiers: set[str], query: Node, sql: str = ""
-) -> None:
-    """Records what could change the meaning of the statement's names: a new entry that would hide another, or a
-    new overload of a function that it calls.
+) -> Plan:
+    """Returns the plan with what could change the meaning of the statement's names: a new entry that would hide
+    another, or a new overload of a function that it calls.
     """
     entries = database.entries
-    plan.absent = entries.absent_names(identifiers)
-    if identifiers & {"current_schema", "current_schemas"}:
-        plan.catalog = entries.version
+    absent = entries.absent_names(identifiers)
+    catalog = entries.version if identifiers & {"current_schema", "current_schemas"} else plan.catalog
     # Without entries, the marker takes a round of its own (`ShardReads.validate_plan`), so only a real risk gets it.
     calls = calls_in(query)
-    if calls and (plan.entries or (plan.catalog < 0 and may_be_overloaded(database, calls, sql))):
-        plan.absent += (entries.next_overload_marker,)
+    if calls and (plan.entries or (catalog < 0 and may_be_overloaded(database, calls, sql))):
+        absent += (entries.next_overload_marker,)
+    return replace(plan, absent=absent, catalog=catalog)
 
 
 def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
@@ -401,7 +398,7 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
 
 
 def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
-    """Completes the plan of a statement that may run the code of users.
+    """Returns the completed plan of a statement that may run the code of users.
 
     PostgreSQL is not asked for a generic plan, because planning could already call a function. So even the statement's
     own scans come from its runs (routines/code.py). Any new entry may change what a routine's body means, so the plan
@@ -422,17 +419,16 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
         scope = Scope(database.names, targets[0], len(plan.parameters))
         gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
         if (search := scan_of_write(query, gathered.written[0], scope)) is not None:
-            plan.wanted_indexes = wanted_indexes(GatherPlan(sql, [], gathered.tables, [search], [[0]]), query)
+            searches = GatherPlan(sql, [], gathered.tables, [search], [[0]])
+            plan = replace(plan, wanted_indexes=wanted_indexes(searches, query))
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
     used = [*filter(None, map(database.entry_of, sorted(ids))), *[stored.table for stored in gathered.tables]]
     used += [sequence for sequence, _ in gathered.sequences]
-    plan.entries = list(dict.fromkeys([(entry.name, entry.id, entry.version) for entry in used]))
-    plan.changed = [entry.name for entry in targets]
-    plan.gathered = gathered
-    plan.catalog = database.entries.version
-    plan.outline = outline(plan)
-    _add_name_dependencies(database, plan, set(), query)
-    return plan
+    changed = [entry.name for entry in targets]
+    plan = replace(
+        plan, entries=_versions_of(used), changed=changed, gathered=gathered, catalog=database.entries.version
+    )
+    return _with_name_dependencies(database, replace(plan, outline=outline(plan)), set(), query)
 
 
 def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
@@ -450,9 +446,7 @@ def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
     except BadRequest as error:
         error.info.detail.pop("position", None)  # it is not in the client's text
         raise
-    plan.kind = PlanKind.LOCK_TABLE
-    plan.text = normalized(sql)
-    return _plan_code(database, plan, calls, query)
+    return _plan_code(database, replace(plan, kind=PlanKind.LOCK_TABLE, text=normalized(sql)), calls, query)
 
 
 def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableDef, int]]:
@@ -566,8 +560,7 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
         raise NotSupported("SELECT INTO within parentheses or under EXPLAIN")
     plan = _typed(database, KINDS[queries[0]["commandType"]], described)
-    plan.columns = records.with_fields(database, plan.columns, queries[0])
-    return plan, queries[0]
+    return replace(plan, columns=records.with_fields(database, plan.columns, queries[0])), queries[0]
 
 
 def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Plan:
@@ -586,9 +579,9 @@ def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Pla
     return Plan(kind, "", names, columns=tuple(columns), times=database.names.times, type_ids=type_ids)
 
 
-def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> TableDef | None:
-    """Sets `plan.pushdown` if the shards can run the statement. Returns its first table, or None if it has none that
-    they could use.
+def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> tuple[Plan, TableDef | None]:
+    """Returns the plan, with a `pushdown` if the shards can run the statement. Also returns its first table, or None if
+    it has none that they could use.
     """
     first = (query["rtable"] or [{}])[0]
     table = database.entry_of(first["relid"]) if first.get("rtekind") == RTEKind.RTE_RELATION else None
@@ -596,21 +589,23 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
     refuse_other_sessions([table] if table else [], database.context)
     if table is not None and table.is_materialized_view and (changes or table.detail == MaterializedViewDef(False)):
         # This writes a materialized view, or reads one without data. PostgreSQL refuses that only when it runs it.
-        return None
+        return plan, None
+    pushdown: SearchPlan | InsertPlan | None = None
     if table is None or not changes or table.id != CATALOG_TABLE:
         with suppress(Untranslatable):
-            plan.pushdown = plan_pushdown(query, table, database.entries, database.names, len(plan.parameters))
-    if plan.pushdown is not None and table is not None and _index_may_refuse(database, plan, table, query):
-        plan.pushdown = None
-    if plan.pushdown is not None and table is not None:
-        plan.pushdown = msgspec.structs.replace(plan.pushdown, table=without_ddl(table))
-        if isinstance(plan.pushdown, InsertPlan):
-            roles = Roles(database.entries.table(ROLES_ENTRY))
-            shows_key = roles.may_see_key(database.context.role_id, table, None, database.entries.database)
-            plan.pushdown = msgspec.structs.replace(plan.pushdown, shows_key=shows_key)
-        plan.entries = [(table.name, table.id, table.version)]
-        plan.changed = [table.name] if changes else []
-    return table
+            pushdown = plan_pushdown(query, table, database.entries, database.names, len(plan.parameters))
+    if pushdown is None or table is None:
+        return replace(plan, pushdown=pushdown), table
+    if _index_may_refuse(database, plan, table, query):
+        return plan, table
+    pushdown = replace(pushdown, table=without_ddl(table))
+    if isinstance(pushdown, InsertPlan):
+        roles = Roles(database.entries.table(ROLES_ENTRY))
+        shows_key = roles.may_see_key(database.context.role_id, table, None, database.entries.database)
+        pushdown = replace(pushdown, shows_key=shows_key)
+    return replace(
+        plan, pushdown=pushdown, entries=_versions_of([table]), changed=[table.name] if changes else []
+    ), table
 
 
 def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, query: Node) -> bool:
@@ -700,9 +695,10 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "", is_own: bool =
     return statement
 
 
-def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement: Node) -> GatherPlan:
-    """Sets `plan.gathered`, and the entries that it relies on. A plan with pushdown stays as it is, unless gathering
-    uses an index or the statement runs `in_pages`. It returns the gathered plan in either case. `statement` is
+def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement: Node) -> tuple[Plan, GatherPlan]:
+    """Returns `typed.plan` with its `gathered` plan and the entries that it relies on, and the gathered plan alone.
+
+    A plan with pushdown stays as it is, unless gathering uses an index or the statement runs `in_pages`. `statement` is
     PostgreSQL's generic plan.
     """
     plan = typed.plan
@@ -723,7 +719,7 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
     # The tree lacks the parameters in the target of ON CONFLICT.
     gathered.may_be_generic = not gathered.resolves_conflicts and may_be_generic(nodes, database.names.function)
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
-        return gathered
+        return plan, gathered
     if isinstance(plan.pushdown, SearchPlan) and finds_all_rows_by_filter(gathered):
         gathered.aggregation = plan.pushdown.aggregation
     relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
@@ -738,16 +734,16 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
         else []
     )
     used += _row_types(plan, loaded)
-    plan.gathered = gathered
-    plan.entries = list({entry.name: (entry.name, entry.id, entry.version) for entry in used}.values())
-    plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
-    plan.changed += [entry.name for entry, count in gathered.sequences if count]
+    changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
+    changed += [entry.name for entry, count in gathered.sequences if count]
+    entries = _versions_of({entry.name: entry for entry in used}.values())
+    plan = replace(plan, gathered=gathered, entries=entries, changed=changed)
     if planner.reads_catalogs or database.reads_catalogs(typed.identifiers, loaded):
-        plan.catalog = database.entries.version
+        plan = replace(plan, catalog=database.entries.version)
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == EntryKind.VIEW)
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
-    return gathered
+    return plan, gathered
 
 
 def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> bool:

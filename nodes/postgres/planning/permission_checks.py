@@ -10,6 +10,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import replace
+
 from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import OWNED_KINDS
@@ -38,8 +40,8 @@ _WRITES = ("INSERT", "UPDATE", "DELETE")
 
 def check(
     database: EmbeddedDatabase, plan: Plan, query: Node, loaded: list[TableDef], explain: Callable[[], Node]
-) -> None:
-    """Sets `plan.grants`, and `plan.denial` if a privilege is missing.
+) -> Plan:
+    """Returns the plan with its `grants`, and with a `denial` if a privilege is missing.
 
     `loaded` has the entries that the statement may use. `explain` returns its generic plan, and thereby starts
     PostgreSQL's executor, which checks the privileges.
@@ -47,13 +49,14 @@ def check(
     _refuse_hidden_tables(query)
     # A view uses the privileges of its owner.
     has_views = any(entry.kind == EntryKind.VIEW and entry.privileges.owner != ADMIN for entry in loaded)
+    grants: list[tuple[str, int, int]] = []
     if {database.context.session_role_id, database.context.role_id} != {ADMIN} or has_views:
         roles_entry = database.entries.table(ROLES_ENTRY)
-        plan.grants = [(ROLES_ENTRY, roles_entry.id if roles_entry else 0, database.roles.version)]
+        grants = [(ROLES_ENTRY, roles_entry.id if roles_entry else 0, database.roles.version)]
     if database.is_admin and not has_views:
-        return
+        return replace(plan, grants=grants)
     owned = [entry for entry in loaded if entry.kind in OWNED_KINDS]
-    plan.grants += [
+    grants += [
         (entry.name, entry.id, entry.version) for entry in (*owned, database.public_schema, database.entries.database)
     ]
     try:
@@ -65,8 +68,8 @@ def check(
         is_dry_run = plan.is_explained and not plan.is_carried_out
         if not is_dry_run and any(_writes(database, node) for node in tree.walk(query)):
             error.info.detail = {**error.info.detail, DENIED_WRITE: True}
-        plan.denial = error.info
-        plan.is_reusable = False
+        return replace(plan, grants=grants, denial=error.info, is_reusable=False)
+    return replace(plan, grants=grants)
 
 
 def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str]) -> None:

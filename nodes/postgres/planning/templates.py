@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.planning.analysis import TypedStatement, analyse, describe, plan_typed
@@ -154,7 +154,7 @@ class _TemplateMaker:
                 return None
             if not _is_same_tree(typed.query, query, _comparing_parameters(database, typed.query, expected)):
                 return None
-            plan.text = typed.plan.text
+            plan = replace(plan, text=typed.plan.text)
             changed = typed._replace(stmt=typed.stmt._replace(sql=sql), plan=plan, query=query)
             plan = plan_typed(database, changed, typed)
         except BadRequest, NotSupported, TooLarge:
@@ -169,8 +169,7 @@ class _TemplateMaker:
         casts = [translated(database, within[0][0].expression, within) for within in by_expression.values()]
         failing = shard_sql(", ".join([cast.sql for cast in casts if cast.may_fail]))
         lengths = {at: element + 1 for at, element in types if element >= 0}
-        plan.template = Template([at for at, _ in types], failing, ties, lengths)
-        return plan
+        return replace(plan, template=Template([at for at, _ in types], failing, ties, lengths))
 
 
 # -- rule 2
