@@ -49,7 +49,7 @@ from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
-from nodes.postgres.routines.replay import Replayed
+from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.access import write_refusal
 from nodes.sql.databases import require_database
 from nodes.sql.gather.planner import without_ddl
@@ -91,7 +91,7 @@ class CodeRunner:
     (replay.py).
     """
 
-    def __init__(self, execution: Execution, events: list[TriggerEvent]) -> None:
+    def __init__(self, execution: Execution, events: list[TriggerEvent], failures: list[ReplayFailure]) -> None:
         execution.allow_files()
         self._execution = execution
         self._gateway = execution.gateway
@@ -106,7 +106,7 @@ class CodeRunner:
         self._writer = writer = execution.reads.access.writer
         modes = {} if writer is None else writer.modes
         self._discovery = Discovery(
-            self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
+            self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only, failures
         )
         self._is_external = False  # the runs use temporary files
         self._has_new_rows = False  # the reads after the last run have found some

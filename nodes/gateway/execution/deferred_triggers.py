@@ -52,7 +52,7 @@ async def fire_triggers(
             execution = Execution(
                 gateway, reads, 0, BoundStatement(PlanKind.CALL, {}, MergePlan(), (), -1), gathered, 0
             )
-            result = msgspec.msgpack.decode(await CodeRunner(execution, due.events).run(), type=Result)
+            result = msgspec.msgpack.decode(await CodeRunner(execution, due.events, []).run(), type=Result)
             fired.notices = (fired.notices + result.notices)[:MAX_FIRED_NOTICES]
             fired.effects += result.effects
     return fired

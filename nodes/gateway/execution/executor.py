@@ -68,7 +68,7 @@ from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of
 from nodes.postgres.execution.evaluation import GatherResult
-from nodes.postgres.routines.replay import Replayed
+from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, PlanKind
 from nodes.workers.tasks import results_too_large
@@ -77,6 +77,7 @@ from txstore.protocol.effects import Effect
 from txstore.protocol.requests import Isolation, Result, Results, Statement
 from txstore.protocol.workload import EvaluatedBy
 
+MAX_REPLAY_FAILURES = 100  # each one repeats the statement
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode  # splits an encoded list without decoding its items
 
 _MAINTENANCE: dict[PlanKind, Callable[[Execution], Awaitable[GatherResult]]] = {
@@ -90,7 +91,7 @@ _MAINTENANCE: dict[PlanKind, Callable[[Execution], Awaitable[GatherResult]]] = {
 
 T = TypeVar("T")
 OnPlanned = Callable[[list[BoundStatement]], None]
-Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]]  # see replay.py
+Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect] | ReplayFailure]]  # see replay.py
 
 
 class StatementRun:
@@ -121,6 +122,7 @@ class StatementRun:
         self._search: Search | None = None  # how the next run finds its rows there; None until that is chosen
         self._abandoned: list[Search] = []  # the ways that have failed
         self._outdated_snapshots = 0
+        self._replay_failures: list[ReplayFailure] = []
 
     async def read(self, snapshot: RequestSnapshot) -> Results | None:
         """Runs the statements outside a transaction, and returns one result for each.
@@ -146,6 +148,8 @@ class StatementRun:
         executor = searcher.executor
         executor.running = first
         executor.may_replay = replay is not None and len(self.statements) == 1
+        executor.replay_failures = self._replay_failures
+        earlier_effects = access.effects
         try:
             if first.fires_triggers:
                 return [await self.fire_triggers(access, first)]
@@ -153,10 +157,19 @@ class StatementRun:
         except NotSupported as error:
             failure = error
         else:
-            if replay is not None and executor.recorded:
-                effects = await replay(first, executor.recorded, now_us, self._deadline)
-                return [extended(results[0], [], effects if first.session else [])]
-            return results
+            if replay is None or not executor.recorded:
+                return results
+            replayed = await replay(first, executor.recorded, now_us, self._deadline)
+            if not isinstance(replayed, ReplayFailure):
+                return [extended(results[0], [], replayed if first.session else [])]
+            # The code runs again, so that its handler can catch that error.
+            if len(self._replay_failures) == MAX_REPLAY_FAILURES:
+                raise TooLarge(f"stored rows refuse over {MAX_REPLAY_FAILURES} changes of this code: correct the rows")
+            self._replay_failures.append(replayed)
+            access.effects = earlier_effects
+            self._is_planned = False
+            self._search = None
+            return await self.run(access, now_us, on_planned, replay)
         # The session may now wait for an advisory lock, whose holder may need the rows that this statement has locked.
         if stopped_statement(failure.info) is not None:
             await access.release_statement(self._deadline)
@@ -408,6 +421,7 @@ class Executor:
         self.running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False  # whether code may change the schema
         self.recorded: list[Replayed] = []  # the statements to replay if it has done so (replay.py)
+        self.replay_failures: list[ReplayFailure] = []  # of the statement's earlier replays
         self._gateway = gateway
         self._access = access
         self._user = user
@@ -511,7 +525,7 @@ class Executor:
         execution = Execution(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
             return await execution.complete(_MAINTENANCE.get(bound.kind, _evaluate_gathered))
-        code = CodeRunner(execution, [])
+        code = CodeRunner(execution, [], self.replay_failures)
         result = await code.run()
         if code.replay and not self.may_replay:
             raise NotSupported("code that changes the schema beside other statements: send it alone")

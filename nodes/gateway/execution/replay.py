@@ -7,12 +7,13 @@ the client had sent them. So they get the same locks, backfills and checks of pr
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from msgspec.structs import replace
 
 from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
-from nodes.postgres.routines.replay import Replayed
+from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.interruptions import STOPPED
 from nodes.sql.plan import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
@@ -21,32 +22,29 @@ from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
 MAX_GRANTS = 100  # so many GRANT statements share one schema change
+_DRAWS = [EffectKind.NEXTVAL, EffectKind.SETVAL]
+_SAVEPOINT = "replay".ljust(64)  # no client can use so long a name
 # These details of an error refer to the replayed statement, and would be wrong for the one that the client sent.
 _OF_OWN_TEXT = ("position", STOPPED)
 
 
 async def replay(
     begin_ddl: Callable[[], TransactionalDdl], statement: Statement, steps: list[Replayed], now_us: int, deadline: int
-) -> list[Effect]:
+) -> list[Effect] | ReplayFailure:
     """Runs the `steps` that the code of `statement` has recorded, in the transaction of `begin_ddl()`.
 
     Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
-    back to a savepoint.
+    back to a savepoint. If a handler of the code may catch that error, it undoes the steps and returns it instead.
     """
     ddl = begin_ddl()
     access = ddl.access
     earlier_effects = ddl.access.effects
     # True if an SQL session holds the transaction open. It then keeps the effects itself (effects.py).
     session_commits = access.returns_effects and bool(statement.session)
-    kinds = (
-        [EffectKind.NEXTVAL, EffectKind.SETVAL, EffectKind.NOTIFY, EffectKind.DEFERS]
-        if session_commits
-        else [EffectKind.NEXTVAL, EffectKind.SETVAL]
-    )
+    kinds = [*_DRAWS, EffectKind.NOTIFY, EffectKind.DEFERS] if session_commits else _DRAWS
     access.returns_effects = False  # each step must see the effects of those before it
     try:
-        await _run_steps(ddl, statement, steps, now_us, deadline)
-        return [
+        return await _run_steps(ddl, statement, steps, now_us, deadline) or [
             Effect(EffectKind.CHANGED_SCHEMA, "", None),
             *[effect for effect in access.effects if effect.kind in kinds],
         ]
@@ -57,8 +55,8 @@ async def replay(
 
 async def _run_steps(
     ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
-) -> None:
-    """Plans and runs the recorded statements in order."""
+) -> ReplayFailure | None:
+    """Plans and runs the recorded statements in order. Returns the error that a handler may catch, if there is one."""
     access = ddl.access
     # Each step inherits the settings of the client's statement, but nothing that concerns its text.
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
@@ -66,25 +64,38 @@ async def _run_steps(
     plain.lock_timeout_ms = steps[0].lock_timeout_ms or statement.lock_timeout_ms
     plain.isolation = Isolation.SERIALIZABLE  # the code's own run has locked what it has searched
     plain.is_internal = plain.appends_timestamp = False
+    earlier = effects = access.effects
+    batch = steps
     try:
-        for batch in _batches(steps):
-            nested = [replace(plain, sql=step.sql, context=step.context, times=step.times) for step in batch]
-            bound_statements = await ddl.gateway.statements.plan(nested, now_us, ddl.user, deadline, 0, access.catalog)
-            refuse_locks_on_system_tables(bound_statements, ddl.user)
-            if len(nested) > 1:
-                await ddl.run_grants(nested, now_us, deadline)
-            elif bound_statements[0].kind == PlanKind.DDL:
-                await ddl.run(nested, now_us, deadline)
-            else:
-                await StatementRun(ddl.gateway, nested, ddl.user, deadline, bound_statements).run(access, now_us)
+        with access.atomic(_SAVEPOINT) if steps[0].may_be_caught else nullcontext():
+            for batch in _batches(steps):
+                nested = [replace(plain, sql=step.sql, context=step.context, times=step.times) for step in batch]
+                await _run_batch(ddl, nested, now_us, deadline)
+                effects = access.effects
     except (BadRequest, ConstraintViolation) as error:
-        error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
-        # These classes of SQLSTATEs are bad data and violated constraints. In PostgreSQL, the code's EXCEPTION clause
-        # could catch such an error. Here the code has already ended, so the case is refused.
-        if error.info.sqlstate[:2] in ("22", "23") and steps[0].may_be_caught:
-            message = f"an exception handler around a schema change that the stored rows refuse ({error})"
+        info = error.info
+        info.detail = {key: value for key, value in info.detail.items() if key not in _OF_OWN_TEXT}
+        # These classes of SQLSTATEs are bad data and violated constraints, which the code's run could not see.
+        if info.sqlstate[:2] not in ("22", "23") or not steps[0].may_be_caught:
+            raise
+        drawn = [effect.name for effect in effects if effect.kind in _DRAWS and effect not in earlier]
+        if any(ddl.gateway.catalog.table_of(int(id)) for id in drawn):  # no savepoint undoes that
+            message = f"an exception handler around a change that the stored rows refuse, after a nextval ({error})"
             raise NotSupported(f"{message}: correct the rows") from None
-        raise
+        detail = {key: value for key, value in info.detail.items() if isinstance(value, str)}
+        return ReplayFailure(batch[0].record, info.sqlstate, info.message, detail)
+    return None
+
+
+async def _run_batch(ddl: TransactionalDdl, statements: list[Statement], now_us: int, deadline: int) -> None:
+    bound_statements = await ddl.gateway.statements.plan(statements, now_us, ddl.user, deadline, 0, ddl.access.catalog)
+    refuse_locks_on_system_tables(bound_statements, ddl.user)
+    if len(statements) > 1:
+        await ddl.run_grants(statements, now_us, deadline)
+    elif bound_statements[0].kind == PlanKind.DDL:
+        await ddl.run(statements, now_us, deadline)
+    else:
+        await StatementRun(ddl.gateway, statements, ddl.user, deadline, bound_statements).run(ddl.access, now_us)
 
 
 def _batches(steps: list[Replayed]) -> list[list[Replayed]]:

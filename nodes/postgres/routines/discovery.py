@@ -8,7 +8,7 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.locking import TableLockRequest
 from nodes.postgres.routines.lookups import ExpectedLookup
-from nodes.postgres.routines.replay import Replayed
+from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.nested import Lookup, is_read_whole
 from nodes.sql.gather.reads import ReadPlan
@@ -38,6 +38,7 @@ class Discovery(msgspec.Struct, array_like=True):
     events: list[TriggerEvent]  # if there are any, it fires these instead of running its text
     timeout_ms: int  # limits a run, because missing rows can make a loop endless
     may_write: bool
+    failures: list[ReplayFailure]  # of the statement's earlier replays
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     unlocked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose

@@ -18,6 +18,7 @@ See docs/architecture/sql.md#functions-and-triggers.
 from __future__ import annotations
 
 import re
+from hashlib import md5
 
 import msgspec
 from msgspec.structs import replace
@@ -25,6 +26,7 @@ from msgspec.structs import replace
 from nodes.postgres.catalog import variables
 from nodes.postgres.catalog.bodies import SCHEMA_CHANGES
 from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.client.sandbox import PARSED, is_raised_by, relations_in, routines_in, user_frames, utility_of
 from nodes.postgres.ddl.grants import is_on_database
 from nodes.postgres.loader import OWN_ROLE_SQL
@@ -60,6 +62,13 @@ _CHOOSES_ANY_ROWS = re.compile(r" :sortClause <> :limitOffset (\{|<> :limitCount
 _UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_timestamp|timeofday|array_s(ample|huffle)")
 
 
+class RecordId(msgspec.Struct, array_like=True):
+    """Identifies an execution among those of a run: by its `_Record.time`, and by the MD5 of its text."""
+
+    time: int
+    digest: str
+
+
 class Replayed(msgspec.Struct, array_like=True):
     """A statement that the gateway must run again, with the role and the settings that it had in the code."""
 
@@ -67,7 +76,19 @@ class Replayed(msgspec.Struct, array_like=True):
     context: StatementContext
     times: TimeSettings
     may_be_caught: bool  # the code has an exception handler
+    record: RecordId
     lock_timeout_ms: int = 0  # that the code has asked for
+
+
+class ReplayFailure(msgspec.Struct, array_like=True):
+    """The error with which the stored rows have refused a replayed statement. The next run raises it in place of that
+    statement, so that a handler can catch it.
+    """
+
+    record: RecordId
+    sqlstate: str
+    message: str
+    detail: dict[str, str]
 
 
 class _Record(msgspec.Struct, eq=False):
@@ -128,13 +149,13 @@ class ReplayRecorder(Recorder):
         # By the number of each mark, the statement that was recorded at it, if any. A new mark drops the undone ones.
         self._marks: list[_Record | None] = []
 
-    def begin(self, allows_ddl: bool) -> None:
+    def begin(self, allows_ddl: bool, failures: list[ReplayFailure]) -> None:
         """Starts the recording. Call it with the statement's settings in force.
 
         A statement that runs as a read passes False for `allows_ddl`. Its run may then stop at its first DDL, because
         the gateway must start it again as a write anyway.
         """
-        call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
+        call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed}, {as_json(failures)})"
         script = f"{OWN_ROLE_SQL}; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
         self._top.styles = msgspec.json.decode(self._database.connection.rows(script)[0][0])
 
@@ -273,6 +294,7 @@ class ReplayRecorder(Recorder):
                 self._context_of(record),
                 self._times_of(record),
                 may_be_caught,
+                RecordId(record.time, md5(record.sql.encode(), usedforsecurity=False).hexdigest()),
             )
             for record in chosen
             for sql in [record.text or record.sql]

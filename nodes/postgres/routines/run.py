@@ -282,7 +282,7 @@ class CodeRun(Evaluation):
         if self._closes_tables:
             self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
-            self._recorder.begin(discovery.may_write)
+            self._recorder.begin(discovery.may_write, discovery.failures)
         self._run_own(self._begin_commands())
         connection.sandbox = self._recorder
         started_at = time.monotonic()

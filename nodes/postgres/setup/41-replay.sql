@@ -1,10 +1,29 @@
 -- Lets code change the schema (routines/replay.py). catalog/bodies.py adds the calls of these functions.
 
+-- This table stays empty. Its scans count the recorded statements, because no exception sets that counter back.
+CREATE TABLE pg_catalog.txstore_records ();
+
 -- Holds until the rollback. 95-sandbox.sql learns `allows_ddl` from an idle setting that only a superuser can change.
-CREATE PROCEDURE pg_catalog.txstore_begin_recording(allows_ddl bool, replans bool) SECURITY DEFINER LANGUAGE plpgsql
+CREATE PROCEDURE pg_catalog.txstore_begin_recording(allows_ddl bool, replans bool, failures jsonb) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     PERFORM txstore_real_set_config('log_parameter_max_length', allows_ddl::int::text, true),
-        txstore_real_set_config('txstore.recorded', '0', true), txstore_real_set_config('txstore.replans', replans::text, true);
+        txstore_real_set_config('txstore.recorded', '0', true), txstore_real_set_config('txstore.replans', replans::text, true),
+        txstore_real_set_config('txstore.failures', nullif(failures, '[]')::text, true),
+        txstore_real_set_config('txstore.record_scans', pg_stat_get_xact_numscans('txstore_records'::regclass)::text, true);
+END $$;
+
+-- Counts a recorded statement, and raises its error if its replay has failed (`ReplayFailure` in routines/replay.py).
+CREATE FUNCTION pg_catalog.txstore_fail_again(statement text) RETURNS bool STABLE SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET track_counts = on SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE failures jsonb := nullif(txstore_real_current_setting('txstore.failures', true), ''); failure jsonb; BEGIN
+    IF failures IS NULL THEN RETURN false; END IF;
+    PERFORM FROM txstore_records;
+    failure := value FROM jsonb_array_elements(failures) WHERE value -> 0 = jsonb_build_array(
+        pg_stat_get_xact_numscans('txstore_records'::regclass) - txstore_real_current_setting('txstore.record_scans')::int8, md5(statement));
+    IF failure IS NULL THEN RETURN false; END IF;
+    RAISE USING ERRCODE = failure ->> 1, MESSAGE = failure ->> 2, DETAIL = coalesce(failure #>> '{3, more}', ''),
+        TABLE = coalesce(failure #>> '{3, table}', ''), COLUMN = coalesce(failure #>> '{3, column}', ''),
+        CONSTRAINT = coalesce(failure #>> '{3, constraint}', '');
 END $$;
 
 CREATE FUNCTION pg_catalog.txstore_discard_plans() RETURNS void LANGUAGE plpgsql AS $$ BEGIN DISCARD PLANS; END $$;
@@ -49,6 +68,7 @@ DECLARE recorded pg_catalog.text := pg_catalog.txstore_adapted(pg_catalog.txstor
     IF pg_catalog.txstore_mark() THEN
         RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(recorded, executed,
             CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles(), returns_rows);
+        IF pg_catalog.txstore_fail_again(recorded) THEN END IF;
     END IF;
     RETURN executed;
 END $$;

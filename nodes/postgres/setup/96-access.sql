@@ -20,7 +20,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         -- We add calls of these to the statements, the code and the tables of users.
         'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'refresh', 'trigrams', 'adapted', 'adapted_statement', 'tokens', 'with_calls', 'run_command', 'call_for',
-        'cast_type', 'is_replayed', 'listen', 'plain_token', 'run_ddl', 'switch_in_code', 'value', 'without_all_triggers',
+        'cast_type', 'fail_again', 'is_replayed', 'listen', 'plain_token', 'run_ddl', 'switch_in_code', 'value', 'without_all_triggers',
         'is_stop', 'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_invalidation', 'without_lock')
         AND has_function_privilege('public', oid, 'EXECUTE')
     LOOP

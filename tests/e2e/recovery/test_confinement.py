@@ -147,6 +147,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "set_config",
         "txstore_ask_session",
         "txstore_cluster_rows",
+        "txstore_fail_again",
         "txstore_figures",
         "txstore_lend_role",
         "txstore_listen",

@@ -37,3 +37,16 @@ TABLE made
 CREATE PROCEDURE tidy() LANGUAGE sql AS $$ DROP TABLE made; SELECT indexed(60) $$
 CALL tidy()
 SELECT id, n FROM new, made
+-- A handler catches what the stored rows refuse.
+CREATE TABLE stock (id serial PRIMARY KEY, n int, code text)
+INSERT INTO stock (n, code) VALUES (1, '1'), (5, 'x')
+DO $$ DECLARE failed text; BEGIN CREATE TABLE tries (low int, outcome text); FOREACH failed IN ARRAY '{2,2,0}'::text[] LOOP BEGIN EXECUTE format('ALTER TABLE stock ADD CHECK (n > %s)', failed); INSERT INTO tries VALUES (failed::int, 'added'); EXCEPTION WHEN check_violation THEN GET STACKED DIAGNOSTICS failed = CONSTRAINT_NAME; INSERT INTO tries VALUES (NULL, failed || SQLERRM); END; END LOOP; END $$
+TABLE tries
+BEGIN
+INSERT INTO tries VALUES (9)
+DO $$ BEGIN ALTER TABLE stock ALTER code TYPE int USING code::int; EXCEPTION WHEN data_exception THEN UPDATE stock SET code = '0' WHERE code = 'x'; ALTER TABLE stock ALTER code TYPE int USING code::int; END $$
+COMMIT
+DO $$ BEGIN ALTER TABLE tries ALTER low SET NOT NULL; EXCEPTION WHEN not_null_violation THEN DELETE FROM tries WHERE low IS NULL; END $$
+DO $$ BEGIN DROP TABLE tries; ALTER TABLE stock ADD CHECK (n > 2); EXCEPTION WHEN duplicate_object THEN NULL; END $$ -- fails
+SELECT * FROM stock, tries
+DO $$ BEGIN INSERT INTO parent DEFAULT VALUES; BEGIN ALTER TABLE stock ADD CHECK (n > 2); EXCEPTION WHEN OTHERS THEN END; END $$ -- refused

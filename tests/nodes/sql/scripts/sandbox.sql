@@ -10,7 +10,7 @@ SELECT run('SET txstore.session = ''{}''') -- refused
 SELECT run('PREPARE kept AS SELECT 1') -- refused
 SELECT run('DECLARE kept CURSOR WITH HOLD FOR SELECT 1') -- refused
 SELECT run('DROP TABLE t; RESET ROLE') -- refused
-SELECT run('CALL txstore_begin_recording(true, false)') -- refused
+SELECT run('CALL txstore_begin_recording(true, false, NULL)') -- refused
 SELECT run('SET search_path = public; RESET ROLE') -- refused
 SELECT run('CALL txstore_mute(NULL, true)') -- refused
 SELECT run('SELECT /* /* nested */ */ CURRENT_TIMESTAMP') -- refused
