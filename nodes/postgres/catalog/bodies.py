@@ -1,7 +1,7 @@
 """Adapts the bodies of functions and DO blocks to the embedded PostgreSQL, as rewriting.py does with statements.
 
 - Keywords and literals for the time and the session get our clock and the client's session.
-- NOTIFY, LISTEN, LOCK TABLE, SET and the REFRESH of a trigger become function calls, which report to the worker.
+- NOTIFY, LISTEN, LOCK TABLE, SET, and a trigger's REFRESH and TRUNCATE become calls, which report to the worker.
 - Dynamic SQL passes through a function that adapts it in the same way when it runs (setup/44-dynamic.sql).
 - An exception handler passes on the error with which a run stops at a closed table (routines/withholding.py).
 - In a body that may change the schema, the statements with effects are *recorded*: added calls report them and
@@ -205,7 +205,7 @@ def _adapted(body: str, may_record: bool, head: str = "", returned_time: str = "
         if first == "notify" and len(tokens) in (2, 4):  # NOTIFY channel, optionally with a comma and a payload
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
-        elif first in _COMMANDS and not (records and first == "set"):
+        elif first in (*_COMMANDS, "truncate") and not (records and first in ("set", "truncate")):
             edits.append((whole, f"{_EDGE}EXECUTE {_ADAPTED}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
         elif first == "refresh" and not records and (call := _refresh_call(body, tokens)):
             edits.append((whole, f"{_EDGE}IF {call} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))

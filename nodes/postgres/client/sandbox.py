@@ -42,7 +42,7 @@ _DEFINES_ROUTINE = ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT")
 _SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
 _HARMLESS_SETTING = re.compile(
     r"<>|search_path|timezone|(date|interval)style|work_mem|jit|row_security|enable_\w+|(lock|statement)_timeout"
-    r"|(plpgsql|pg_trgm)\.\w+",
+    r"|\w+_(cost|collapse_limit)|effective_cache_size|geqo(_threshold)?|(plpgsql|pg_trgm)\.\w+",
     re.I,
 )
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')

@@ -174,9 +174,9 @@ class Dependencies:
                 raise BadRequest(f"permission denied for table {table.name}", sqlstate="42501")
 
     def _refreshed_views(self) -> list[TableDef]:
-        """Returns the materialized views that triggers have refreshed. Filling one would be a schema change."""
+        """Returns the tables that triggers have refreshed or truncated. Filling a view would be a schema change."""
         views = list(filter(None, map(self._database.entry_of, self._recorder.refreshed)))
-        filled = [view for view in views if view.detail == MaterializedViewDef(True)]
+        filled = [view for view in views if view.detail != MaterializedViewDef(False)]
         if len(filled) < len(views):
             self._refusal = self._refusal or NotSupported("a trigger that refreshes an unfilled view: fill it first")
         return filled

@@ -116,7 +116,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     seq_starts: list[SequenceState] = []  # the states before the run
     lacks_changes: bool = False  # it could not count, so its tables were not compared
     table_lock: TableLockRequest | None = None  # the run has stopped at this LOCK TABLE
-    refreshes: bool = False  # a trigger has refreshed a materialized view (refreshing.py)
+    refreshes: bool = False  # a trigger has refreshed or truncated a table (refreshing.py)
     lock_timeout_ms: int = 0  # that the code has asked for
     may_catch_lock_errors: bool = False
     # These count the readings of the clock before each scan of `plan`, the first written row, and the first table.

@@ -40,6 +40,8 @@ _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _STOPPED_WRITE = "TX011"  # see setup/42-probes.sql
 _REFRESH = "TX013"  # see setup/40-routines.sql
+# This maps the functions that send that last report to those that then run its statement.
+_REFRESHING = {"txstore_refresh": "txstore_refresh", "txstore_truncation": "txstore_truncate"}
 
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -72,7 +74,7 @@ class Recorder(Sandbox):
     - `physical` has the queries with system columns or TABLESAMPLE.
     - `inserts` has the parse trees with an INSERT, if the run `keeps_inserts`.
     - `query` is the parse tree of the client's own statement.
-    - `refreshed` maps the ids of the materialized views that triggers have refreshed to these statements.
+    - `refreshed` maps the ids of the tables that triggers have refreshed or truncated to these statements.
     - `notices` has the messages for the client.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
       adds to that list during the run.
@@ -173,11 +175,16 @@ class Recorder(Sandbox):
         return ""
 
     def _on_utility(self, utility: str, stack: str) -> str:
-        """Allows the statements of `txstore_refresh`. No other statement with the same start of its stack is valid."""
-        starts = [f'SQL statement "{sql}"\nPL/pgSQL function txstore_refresh(' for sql in self.refreshed.values()]
-        if not stack.startswith(tuple(starts)):
+        if not self._is_refreshing(stack):
             return super()._on_utility(utility, stack)
-        return "" if self.may_refresh else "a trigger that refreshes a view from so many rows: refresh it afterwards"
+        return "" if self.may_refresh else "REFRESH or TRUNCATE in a trigger that needs so many rows: do it afterwards"
+
+    def _is_refreshing(self, stack: str) -> bool:
+        """Returns whether a statement is one of the _REFRESHING functions. No other one with the same start of its
+        stack is valid.
+        """
+        starts = [f'SQL statement "{sql}"\nPL/pgSQL function ' for sql in self.refreshed.values()]
+        return stack.startswith(tuple([f"{start}{name}(" for start in starts for name in _REFRESHING.values()]))
 
     def on_refusal(self, feature: str, stack: str) -> str:
         """Only notes the refusal. The run goes on, because it may only have lacked rows."""
@@ -196,7 +203,7 @@ class Recorder(Sandbox):
             self.stopped_write = self.stopped_write or (fields["message"], fields["more"])
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
-        elif fields["sqlstate"] == _REFRESH and is_raised_by("txstore_refresh", stack):
+        elif fields["sqlstate"] == _REFRESH and any(is_raised_by(name, stack) for name in _REFRESHING):
             self.refreshed[fields["message"]] = fields["more"]
         elif fields["sqlstate"] == _VERSION:
             self._on_version(fields.get("more", ""), fields.get("message", ""))

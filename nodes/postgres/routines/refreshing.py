@@ -1,31 +1,37 @@
-"""Lets a trigger refresh a materialized view.
+"""Lets a trigger refresh a materialized view, or truncate a table.
 
-Elsewhere a refresh is a schema change, which the transaction replays (replay.py). But a trigger's statement cannot be
+Elsewhere that is a schema change, which the transaction replays (replay.py). But a trigger's statement cannot be
 replayed in parts. So PostgreSQL refreshes the view within the run (`txstore_refresh` in setup/40-routines.sql), and the
 difference is written like that of any table. The statement locks the whole view and all that its query reads, so that
-two refreshes cannot mix their rows.
+two refreshes cannot mix their rows. A truncated table counts as a refreshed view (`txstore_truncate`).
 """
 
 from __future__ import annotations
-
-from collections.abc import Iterable
 
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import Result, cells
 from nodes.postgres.execution.deltas import as_changes
-from nodes.sql.gather.changes import Deltas
+from nodes.postgres.planning.permission_checks import refuse_unauthorized
+from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
 
 
-def refuse_foreign_view(database: EmbeddedDatabase, roles: Iterable[int], view: TableDef) -> None:
-    """Raises BadRequest unless one of the roles owns the view. It does not rely on the embedded PostgreSQL."""
-    owner = database.roles.effective(database.entries.by_name[view.name].privileges).owner
-    if not any(database.roles.is_member(role, owner) for role in roles):
-        raise BadRequest(f"permission denied for materialized view {view.short_name}", sqlstate="42501")
+def refuse_unauthorized_refresh(database: EmbeddedDatabase, roles: set[int], delta: TableDelta) -> None:
+    """Raises BadRequest unless one of the roles owns the view, or may truncate the table and one may fill it again. It
+    does not rely on the embedded PostgreSQL.
+    """
+    table = database.entries.by_name[delta.table.name]
+    if table.is_materialized_view:
+        owner = database.roles.effective(table.privileges).owner
+        if not any(database.roles.is_member(role, owner) for role in roles):
+            raise BadRequest(f"permission denied for materialized view {table.short_name}", sqlstate="42501")
+    elif any(database.roles.may_write(role, ("TRUNCATE",), table, database.entries.database) for role in roles):
+        refuse_unauthorized(database, roles, TableDelta(table, added=delta.added))
+    else:
+        refuse_unauthorized(database, roles, delta)
 
 
 def compare_refreshed(

@@ -239,6 +239,7 @@ class ReplayRecorder(Recorder):
         """Allows the DDL of a recorded statement, and marks the statements around it as containing DDL."""
         record = self._innermost(stack)
         is_ddl = any(tokens[0].text in SCHEMA_CHANGES for tokens in split_statements(record.sql))
+        is_ddl = is_ddl and not self._is_refreshing(stack)
         if not is_ddl or user_frames(stack) != record.depth or _NO_SCHEMA_CHANGE.match(utility):
             return super()._on_utility(utility, stack)
         if is_on_database(record.sql):

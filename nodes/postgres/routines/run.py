@@ -28,7 +28,7 @@ from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionPr
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.reach import load_reach
 from nodes.postgres.routines.recorder import EventRecorder, Recorder
-from nodes.postgres.routines.refreshing import compare_refreshed, refuse_foreign_view
+from nodes.postgres.routines.refreshing import compare_refreshed, refuse_unauthorized_refresh
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder
 from nodes.postgres.routines.versions import install_checks
 from nodes.postgres.session.context import enter_sql, leave_sql
@@ -425,8 +425,9 @@ class CodeRun(Evaluation):
     ) -> Deltas:
         if not (self._recorder.refreshed and self._ids[stored.table.name] in self._recorder.refreshed):
             return super()._compare(stored, gathered, before, after, key_prefix)
-        refuse_foreign_view(self._database, self._acting_roles(), stored.table)
-        return compare_refreshed(self._database, stored, gathered, before, after, key_prefix)
+        deltas = compare_refreshed(self._database, stored, gathered, before, after, key_prefix)
+        refuse_unauthorized_refresh(self._database, self._acting_roles(), deltas[stored.table.id])
+        return deltas
 
     def _acting_roles(self) -> set[int]:
         database = self._database

@@ -68,6 +68,48 @@ DECLARE parts text[] := regexp_match(array_to_string(words, ' ') COLLATE "C", fo
         regexp_replace(statement COLLATE "C", '(able\s+trigger\s+)all\M', '\1USER', 'gi'), parts[1], lower(parts[2] COLLATE "C") = 'disable');
 END $$;
 
+-- Stands in for a trigger's TRUNCATE, like `txstore_refresh`, and returns false. The triggers of its tables get the
+-- search path of its caller.
+CREATE FUNCTION pg_catalog.txstore_truncate(tables regclass[], cascades bool) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE pg_catalog.txstore_truncation(tables, cascades);
+    RETURN false;
+END $$;
+
+-- Returns that statement, and reports each table that it will empty.
+CREATE FUNCTION pg_catalog.txstore_truncation(tables regclass[], cascades bool) RETURNS text STABLE STRICT LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE statement text := format('TRUNCATE %s %s', array_to_string(tables, ', '), CASE WHEN cascades THEN 'CASCADE' END);
+    each record; BEGIN
+    IF pg_trigger_depth() = 0 OR txstore_real_current_setting('debug_print_parse') <> 'on' THEN
+        RAISE feature_not_supported USING MESSAGE = 'txstore_truncate outside a trigger: use TRUNCATE';
+    END IF;
+    FOR each IN WITH RECURSIVE emptied (id) AS (SELECT unnest(tables)::oid
+            UNION SELECT conrelid FROM emptied JOIN pg_constraint ON confrelid = id AND cascades)
+        SELECT id, relname, relkind FROM emptied JOIN pg_class ON oid = id
+    LOOP
+        IF each.relkind <> 'r' THEN
+            RAISE wrong_object_type USING MESSAGE = format('"%s" is not a table', each.relname);
+        ELSIF NOT has_table_privilege(each.id, 'TRUNCATE') THEN
+            RAISE insufficient_privilege USING MESSAGE = format('permission denied for table %s', each.relname);
+        END IF;
+        RAISE LOG SQLSTATE 'TX013' USING MESSAGE = each.id, DETAIL = statement;
+    END LOOP;
+    RETURN statement;
+END $$;
+
+-- Turns a TRUNCATE into a query that calls that function. It returns NULL for one with RESTART IDENTITY.
+CREATE FUNCTION pg_catalog.txstore_without_truncate(words text[]) RETURNS text STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE name text := format('%1$s(?: \. %1$s)?', '(?:[^ ",.*]+|"(?:[^"]|"")+")');
+    parts text[] := regexp_match(array_to_string(words, ' ') COLLATE "C", format(
+        '^truncate (?:table )?(%1$s(?: , %1$s)*)(?: continue identity)?(?: restrict| (cascade))?$',
+        format('(?:only )?(?!only )%s(?: \*)?', name)), 'i'); BEGIN
+    RETURN format('SELECT WHERE pg_catalog.txstore_truncate(%L::pg_catalog.text[]::pg_catalog.regclass[], %L)',
+        array_agg(item[1] ORDER BY number), parts[2] IS NOT NULL)
+    FROM regexp_matches(parts[1] COLLATE "C", format('(?:only )?(?!only )(%s)', name), 'gi') WITH ORDINALITY AS m (item, number)
+    HAVING count(*) > 0;
+END $$;
+
 -- Adapts one statement. A replayed one (41-replay.sql) will be planned like a client's, so only its NOTIFY and its
 -- LISTEN change.
 CREATE FUNCTION pg_catalog.txstore_adapted_statement(tokens text[], is_replayed bool) RETURNS text STABLE LANGUAGE plpgsql
@@ -87,6 +129,8 @@ DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) 
         RETURN txstore_without_lock(txstore_without_set(plain));
     ELSIF command IN ('select', 'with', 'insert', 'update', 'delete', 'merge', 'values', 'call', '(') AND NOT is_replayed THEN
         RETURN txstore_with_calls(tokens);
+    ELSIF command = 'truncate' AND NOT is_replayed AND pg_trigger_depth() > 0 THEN
+        RETURN coalesce(txstore_without_truncate(words), array_to_string(tokens, ''));
     ELSIF command = 'alter' AND NOT is_replayed THEN
         RETURN txstore_without_all_triggers(array_to_string(tokens, ''), words);
     END IF;
@@ -96,7 +140,7 @@ END $$;
 -- Returns what to run in place of a text with any number of statements.
 CREATE FUNCTION pg_catalog.txstore_adapted(script text, is_replayed bool DEFAULT false) RETURNS text STABLE STRICT LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
-    IF script COLLATE "C" !~* '(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen)\M|\m(current_(time|date|catalog)|localtime|session_user|trigger\s+all)' THEN
+    IF script COLLATE "C" !~* '(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|truncate)\M|\m(current_(time|date|catalog)|localtime|session_user|trigger\s+all)' THEN
         RETURN script;
     END IF;
     RETURN string_agg(txstore_adapted_statement(tokens, is_replayed), ';' ORDER BY number) FROM (

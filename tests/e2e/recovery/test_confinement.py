@@ -161,7 +161,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     assert public(f"{is_ours_and_text} AND concat(proconfig) !~ 'search_path=pg_catalog'") == {
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",
         "txstore_version", "txstore_write_out", "pg_input_error_info", "pg_input_is_valid", "txstore_run_command",
-        "txstore_run_ddl",
+        "txstore_run_ddl", "txstore_truncate",
     }  # fmt: skip
 
 

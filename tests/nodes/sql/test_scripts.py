@@ -37,6 +37,7 @@ LONG_SCRIPTS = (
     "changed_functions",
     "defining_code",
     "code_variables",
+    "truncating_triggers",
     "dynamic_sql",
 )
 QUICK_SCRIPTS = ("queries", "writes", "types", "triggers", "sequences", "conflicts", "catalogs", "exclusion")

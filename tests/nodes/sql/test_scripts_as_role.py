@@ -10,6 +10,7 @@ from psycopg.conninfo import make_conninfo
 
 from tests.nodes.sql.differential import DatabasePair, PostgresClient, database_pair
 from tests.nodes.sql.script_runs import mismatch
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
 
 pytestmark = pytest.mark.slow
@@ -36,7 +37,15 @@ def sessions(admins):
 
 
 @pytest.mark.parametrize(
-    "name", ["explain_analyze", "changed_functions", "dynamic_sql", "defining_code", "code_variables"]
+    "name",
+    [
+        "explain_analyze",
+        "changed_functions",
+        "dynamic_sql",
+        "defining_code",
+        long("code_variables"),
+        long("truncating_triggers"),
+    ],
 )
 def test_a_script_gets_the_answers_of_postgresql(sessions, name):
     script = Path(__file__).with_name("scripts").joinpath(f"{name}.sql").read_text(encoding="utf-8")
@@ -91,6 +100,22 @@ def test_the_function_of_an_index_gets_the_time_zone_of_its_writer(sessions):
         "DELETE FROM visits WHERE at = '2126-01-01 23:00Z'",
         "INSERT INTO visits VALUES ('2126-01-02 03:00Z')",
         "TABLE visits",
+    ):
+        assert not mismatch(sessions, line), line
+
+
+def test_a_trigger_needs_only_the_privilege_truncate_to_empty_a_table(sessions):
+    for line in (
+        "RESET ROLE",
+        "CREATE TABLE cache AS SELECT 1 AS n",
+        "SET ROLE script_runner",
+        "CREATE FUNCTION empty() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN TRUNCATE cache; RETURN NULL; END'",
+        "CREATE TABLE mine (n int); CREATE TRIGGER empty AFTER INSERT ON mine EXECUTE FUNCTION empty()",
+        "INSERT INTO mine VALUES (1) -- fails",
+        "RESET ROLE; GRANT TRUNCATE ON cache TO script_runner; SET ROLE script_runner",
+        "INSERT INTO mine VALUES (1)",
+        "RESET ROLE",
+        "TABLE cache",
     ):
         assert not mismatch(sessions, line), line
 
