@@ -178,8 +178,8 @@ class TableWriter:
         """Works like `KeyLocator.group` for the pointers of index entries."""
         index = self.table
         if index.is_inverted:
-            pointer = index.primary_key[:-1]
-            return KeyLocator(index, pointer, len(pointer)).group(pointers, shards)
+            columns = index.primary_key[:-1]
+            return KeyLocator(index, columns, len(columns)).group(pointers, shards)
         return dict.fromkeys(shards.live, (pointers, [[indexes.pointer_lock(index, pointer)] for pointer in pointers]))
 
     def _fragment(self, statement: int, operation: Operation, mode: LockMode) -> Fragment:

@@ -538,6 +538,21 @@ def test_the_rows_that_a_table_got_while_it_was_hidden_are_in_later_backups(sour
         source.execute("INSERT INTO last VALUES (2)")
 
 
+def test_a_restored_row_takes_its_entry_along_although_its_function_gives_another_key(
+    source: Cluster, tmp_path: Path
+) -> None:
+    archive = Archive(str(tmp_path))
+    run(source, "CREATE TYPE grade AS ENUM ('a')", "CREATE TABLE exams (id int)")
+    run(source, "CREATE FUNCTION ranked(n int) RETURNS int IMMUTABLE RETURN n + cardinality(enum_range(NULL::grade))")
+    run(source, "CREATE UNIQUE INDEX ON exams (ranked(id))", "INSERT INTO exams VALUES (1), (5)")
+    start_log(source, archive)
+    run(source, "ALTER TYPE grade ADD VALUE 'b'")
+    restore_from(source, archive, Target(table="exams"), "again")
+    run(source, "DELETE FROM again WHERE id = 1", "INSERT INTO again VALUES (0)", "REINDEX TABLE again")
+    with pytest.raises(ConstraintViolation):
+        source.execute("INSERT INTO again VALUES (5)")
+
+
 def test_a_whole_store_appears_at_once_and_a_failed_restore_can_be_repeated(source: Cluster, tmp_path: Path) -> None:
     def stop(step: str, rows: int) -> None:
         if step == "publishing":
