@@ -26,7 +26,7 @@ from nodes.sql.gather import scan_order
 from nodes.sql.gather.ordered_ranges import FirstRows, Window
 from nodes.sql.gather.planner import searches_index
 from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
-from nodes.sql.gather.steps import CountOwnResults, EstimateScans, PlanRead, TakeTopN
+from nodes.sql.gather.steps import CountOwnResults, EstimateScans, NewRows, PlanRead, TakeTopN
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan, TopN
 from txstore.errors import TooLarge
@@ -158,6 +158,35 @@ class ScanReader:
         )
         return count
 
+    async def add_partners(self, by_scan: dict[int, Fetched]) -> bool:
+        """Adds the join partners of the rows that other scans of the same table have found, which PostgreSQL sees too.
+        Returns whether any row is new.
+
+        A table that is scanned twice gets no further rows, because these would need partners again.
+        """
+        plan = self._execution.plan
+        tables = [plan.scans[number].table for number in by_scan]
+        if len(set(tables)) == len(tables) or plan.skip_locked_scans:
+            return False
+        limited = -1 if plan.top_n is None else plan.top_n.scan
+        has_added = False
+        for number in list(by_scan):  # in the order in which they were read
+            scan = plan.scans[number]
+            if scan.sources and tables.count(scan.table) == 1 and number != limited:
+                fetched = await self.read_alone(self.locate(number, self._of_whole_tables(by_scan)))
+                table = plan.tables[scan.table].table
+                has_added |= await self._reads.compute(NewRows(table, by_scan[number].packed, fetched.packed))
+                by_scan[number] = Fetched(by_scan[number].batches + fetched.batches)
+        return has_added
+
+    def _of_whole_tables(self, by_scan: dict[int, Fetched]) -> dict[int, Fetched]:
+        """Returns for each scan the rows that any scan of its table has found."""
+        scans = self._execution.plan.scans
+        by_table: dict[int, list[RowBatch]] = {}
+        for number, fetched in by_scan.items():
+            by_table.setdefault(scans[number].table, []).extend(fetched.batches)
+        return {number: Fetched(by_table[scans[number].table]) for number in by_scan}
+
     async def gather_page(self, pages: TablePages) -> dict[int, Fetched]:
         """Works like `gather` for the next of the `pages` of a write."""
         paged_scan = self._execution.plan.paged_scan
@@ -203,7 +232,7 @@ class ScanReader:
         return locate
 
     async def read_alone(self, read: PlanRead) -> Fetched:
-        """Reads a scan that has a limit, without the help of the others."""
+        """Reads one scan in rounds of its own."""
         return (await self._reads.fetch([await self._read_plan(read)]))[0]
 
     # -- into temporary files

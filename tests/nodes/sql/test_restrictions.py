@@ -131,6 +131,18 @@ def test_the_shards_apply_a_search_over_several_columns(databases):
     assert tracker.rows_read(databases.ours, sql, ["%t77%", "T99_"]) < tracker.TICKETS + FEW
 
 
+def test_a_row_that_only_another_scan_needs_gets_its_partners_before_it_causes_an_error(databases):
+    databases.run("CREATE TABLE boxes (id int PRIMARY KEY, next int)")
+    databases.run("CREATE TABLE parts (box int PRIMARY KEY, weight int)")
+    databases.run("INSERT INTO boxes SELECT n, n + 1 FROM generate_series(1, 2000) AS n")
+    databases.run("INSERT INTO parts SELECT id, 1 FROM boxes")
+    shares = "SELECT id, 1 / coalesce(weight, 0) AS share FROM boxes LEFT JOIN parts ON box = id OFFSET 0"
+    sql = f"SELECT b.id FROM boxes AS a JOIN ({shares}) AS b ON b.id = a.next WHERE a.id = 1 AND share > 0"
+    assert [list(row) for row in databases.ours.query(sql).rows] == [[2]]
+    databases.run("DELETE FROM parts WHERE box = 2")
+    assert databases.ours.query(sql).error == "22012"
+
+
 def test_a_write_that_joins_a_list_reads_and_locks_only_its_rows(databases):
     update = "UPDATE tickets AS t SET title = v.title FROM {} AS v (id, title) WHERE t.id = v.id RETURNING t.*"
     unnested = update.format("unnest($1::int[], $2::text[])")
