@@ -51,7 +51,7 @@ from nodes.recorders.passwords import without_password
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.plan import BoundStatement, PlanKind
-from nodes.sql.prepare import add_options, refuse_locks_on_system_tables
+from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
     BadRequest,
@@ -200,7 +200,7 @@ class InteractiveTxn:
     ) -> None:
         """Runs the statements atomically, and answers with their results.
 
-        The short path has `planned` its only statement, in the node's catalog and for READ COMMITTED.
+        `planned` is as in `StatementProcessor.adopt`.
         """
         if not self._begin_call(held_locks, callback):
             return
@@ -305,9 +305,7 @@ class InteractiveTxn:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
         if planned is not None and self._access.catalog is None:
-            gateway.statements.authorizer.assign_roles(statements, self.user)
-            add_options(planned, statements[0])
-            bound_statements = [planned]
+            bound_statements = gateway.statements.adopt(statements[0], planned, self.user)
         else:
             bound_statements = await gateway.statements.plan(
                 statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest

@@ -95,6 +95,7 @@ class OneShotRequest:
         self.user = user
         self.id = ""  # the id of the newest attempt
         self.is_local = False
+        self.planned: BoundStatement | None = None  # see `StatementProcessor.adopt`; it serves the first try
         self.begun_us = gateway.host.env.clock_us()
         self.comment = ""  # of an SQL client, for the trace
         self.loops: LoopFinder | None = None  # of its SQL session
@@ -239,6 +240,10 @@ class OneShotRequest:
             self.request = replace_fields(request, statements=self._run.statements)
         if self._priority and self._priority in gateway.large_writes:
             self._run.statements = in_pages(self._run.statements)
+        if self.planned is not None:
+            bound_statements = gateway.statements.adopt(first, self.planned, self.user)
+            self._run = StatementRun(gateway, request.statements, self.user, self._deadline, bound_statements)
+            self.planned = None
         self._is_admitted = True
         return None
 

@@ -490,6 +490,7 @@ class Binder:
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
+        self.size = 0  # the memory that a cache of plans counts for it, in bytes
         self.valid_version = -1  # the catalog version for which the plan was last found valid
         self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times)
         # A parameter of a type that the engine does not know may be an array, whose elements the gateway must count.

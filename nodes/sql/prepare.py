@@ -217,6 +217,7 @@ class PlanCache:
         while len(self._plans) and self.used_bytes() + size > self._max_bytes:
             self._parts.release(self._plans.pop_oldest()[1])
         binder = Binder(plan)
+        binder.size = size
         if self.used_bytes() + size > self._max_bytes:
             self._parts.release(memory)
         else:

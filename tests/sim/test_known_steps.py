@@ -1,10 +1,11 @@
-"""A known write in a block takes the short path, and behaves as in the general way. workloads/own_writes.py has random
-ones, with savepoints and splits."""
+"""A known statement gets its plan on the short path, and behaves as in the general way. workloads/own_writes.py has
+random ones, with savepoints and splits."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from hashlib import md5
 from typing import Any
 from unittest.mock import patch
 
@@ -89,6 +90,26 @@ def test_a_prepared_write_gives_its_rows_and_errors_also_under_a_savepoint() -> 
         assert on_short_path(session, run(3)) == [["2"], "INSERT 0 1"]
         assert on_short_path(session, run(9)) == ["23503"]
         assert session.run("ROLLBACK TO s", "SELECT count(*), lastval() FROM child")[1] == ["1", "3"]
+
+
+def test_outside_a_block_a_write_and_a_read_for_postgres_have_their_plans_ready() -> None:
+    digest = "SELECT md5(n::text) FROM t WHERE id = {}"
+    with knowing(ADD, digest) as (first, second):
+        first.run("COMMIT")
+        assert on_short_path(first, ADD.format(2, 5)) == ["UPDATE 1"]
+        assert on_short_path(first, ADD.format(2, 100)) == ["23514"]
+        for session in first, second:
+            assert on_short_path(session, digest.format(2)) == [[md5(b"5").hexdigest()], "SELECT 1"]
+        first.run("SET default_transaction_read_only = on")
+        assert first.run(ADD.format(2, 1)) == ["25006"]
+
+
+def test_a_known_read_gives_binary_rows_if_its_bind_asks_for_them() -> None:
+    with knowing() as (session, _):
+        binary = bind(b"2", results=(1,)) + execute() + SYNC
+        session.run("COMMIT")
+        session.run(parse("SELECT code FROM t WHERE id = $1"), binary)
+        assert on_short_path(session, binary) == [["\0\0\0\2"], "SELECT 1"]
 
 
 def test_a_write_is_planned_again_after_a_change_that_it_has_waited_for() -> None:

@@ -111,7 +111,7 @@ class StatementRun:
     ) -> None:
         self.statements = statements
         self.bound_statements = bound_statements or []
-        self.now_us = 0  # the time that now() shows
+        self.now_us = 0  # the time that now() shows; outside a transaction, that of its latest plans
         self._is_planned = bool(bound_statements)  # the next run can use `bound_statements`
         self._given = statements, self.bound_statements
         self._gateway = gateway
@@ -130,6 +130,7 @@ class StatementRun:
         If they need locks, it only plans them, and returns None.
         """
         self._snapshot = snapshot
+        self.now_us = self.now_us or self._gateway.host.clock_ms() * 1000
         return await self._with_restarts(partial(self._read_once, snapshot))
 
     async def run(
@@ -226,6 +227,8 @@ class StatementRun:
             snapshot.give_up_staleness()
         else:
             return False
+        if snapshot is not None:
+            self.now_us = self._gateway.host.clock_ms() * 1000
         self._is_planned = False
         self._search = None
         return True
@@ -259,7 +262,6 @@ class StatementRun:
         """Plans the statements if necessary, and evaluates them at the snapshot, unless they need locks."""
         gateway = self._gateway
         if not self._is_planned:
-            self.now_us = gateway.host.clock_ms() * 1000
             self.bound_statements = await snapshot.plan(self.statements, self.now_us)
             self._is_planned = True
         if not snapshot.suffices_for(self.bound_statements):

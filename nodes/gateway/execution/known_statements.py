@@ -1,13 +1,14 @@
-"""Keeps the statements whose texts a session has sent before, and runs the reads among them.
+"""Keeps the statements whose texts a session has sent before, and runs the simplest reads among them.
 
 This is the gateway's part of the *short path* of SQL sessions (docs/architecture/sql.md#short-path). For a *known*
 statement, all that does not depend on its values is ready: the role, the plan, and the description of the rows. The
-shards still check the plan and the grants. One that needs a transaction gets only its plan from here.
+shards still check the plan and the grants. A `ReadRun` answers a read that needs no worker. Any other statement only
+gets its plan from here.
 
 A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
 as `… WHERE id = 7` and `… WHERE id = 8`.
 
-*Invariant*: a read here either has its whole result, or *declines*. It reports no error and never runs again, because
+*Invariant*: a `ReadRun` either has its whole result, or *declines*. It reports no error and never runs again, because
 the caller then runs the statement in the general way.
 """
 
@@ -31,7 +32,7 @@ from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter, split_text
-from nodes.sql.plan import BoundStatement, Caller, GatherStatement, InlineSelect, PlanKind
+from nodes.sql.plan import BoundStatement, Caller, GatherPlan, GatherStatement, InlineSelect, PlanKind
 from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values.text_format import writers_for, written_rows
@@ -44,9 +45,9 @@ from txstore.protocol.requests import Statement, StatementContext, TxnState, Val
 from txstore.protocol.roles import NAME_BYTES
 
 KNOWN_BYTES = 64 << 20
-# These estimate the memory of a known statement with its plan, which may outlast its place in the cache of plans.
-STATEMENT_BYTES = 4_000
-BYTES_PER_CHARACTER = 8
+# These estimate the memory of a known statement. Its plan counts too, because that may leave the cache of plans.
+STATEMENT_BYTES = 1_500
+BYTES_PER_CHARACTER = 4
 UNSUITED_BYTES = 100  # the memory of a shape that does not suit the short path
 BEGINNING = len("SELECT")  # so many characters of a text show whether it may be known
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
@@ -61,10 +62,11 @@ class KnownStatement:
     """
 
     def __init__(
-        self, binder: Binder, sample: SplitText, context: StatementContext, needs_grants: bool, is_read: bool
+        self, binder: Binder, sample: SplitText, bound: BoundStatement, context: StatementContext, needs_grants: bool
     ) -> None:
         plan = binder.plan
-        self.is_read = is_read  # it takes no locks
+        self.is_read = bound.reads_only  # it takes no locks
+        self._is_simple_read = bound.reads_only and (bound.gathered is None or _is_inline_read(bound.gathered.plan))
         self.columns = list(plan.columns)
         self.writers = writers_for([column.type for column in plan.columns], plan.times.zone)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
@@ -78,6 +80,13 @@ class KnownStatement:
         tied = [] if plan.template is None else list(plan.template.ties)
         self._fixed = sorted(set(range(len(sample.literals))).difference(variable, tied))
         self._fixed_literals = [sample.literals[position] for position in self._fixed]
+
+    def tries_read_run(self) -> bool:
+        """Returns whether its next run should be a `ReadRun`. One that keeps declining is tried only now and then."""
+        if self.declined >= MAX_FALLBACKS and self.declined % RETRY_EVERY:
+            self.declined += 1
+            return False
+        return self._is_simple_read
 
     def fits(self, text: SplitText) -> bool:
         """Returns whether a text with the shape of the sample also has its fixed literals."""
@@ -126,7 +135,6 @@ class KnownStatements:
         self._gateway = gateway
         self._catalog_version = -1
         self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
-        self._read_beginnings: set[str] = set()  # the same for the reads alone
         self._known: dict[object, KnownStatement] = {}  # by scope, and by the text or its shape
         self._unsuited: dict[int, int] = {}  # counts the texts that were not learnt, by the hash of scope and shape
         self._used_bytes = 0
@@ -139,7 +147,6 @@ class KnownStatements:
         now_us: int,
         statement_us: int,
         application: str,
-        only_reads: bool,
     ) -> tuple[KnownStatement, BoundStatement] | None:
         """Returns the known statement for a text, and its plan bound to the text's values.
 
@@ -149,14 +156,10 @@ class KnownStatements:
         if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
             return None
         sql = without_comments(sql).strip(PADDING)
-        if sql[:BEGINNING] not in (self._read_beginnings if only_reads else self._beginnings):
+        if sql[:BEGINNING] not in self._beginnings:
             return None
         known, text = self._look_up(scope, sql)
-        if known is None or (only_reads and not known.is_read):
-            return None
-        # A statement that keeps declining is tried only now and then.
-        if known.declined >= MAX_FALLBACKS and known.declined % RETRY_EVERY:
-            known.declined += 1
+        if known is None:
             return None
         bound = known.bind(gateway, text, params, now_us, statement_us, application)
         return None if bound is None else (known, bound)
@@ -186,7 +189,6 @@ class KnownStatements:
             self._known.clear()
             self._unsuited.clear()
             self._beginnings.clear()
-            self._read_beginnings.clear()
         sql = without_comments(statement.sql)
         if self._look_up(scope, sql)[0] is not None:
             return
@@ -210,12 +212,10 @@ class KnownStatements:
             self._unsuited[shape_hash] = refusals + 1
             return
         self._beginnings.add(sql[:BEGINNING])
-        if bound.reads_only:
-            self._read_beginnings.add(sql[:BEGINNING])
         key = sql if binder.plan.template is None else text.shape
         if (scope, key) not in self._known:
-            self._used_bytes += STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql)
-        self._known[scope, key] = KnownStatement(binder, text, statement.context, needs_grants, bound.reads_only)
+            self._used_bytes += STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql) + binder.size
+        self._known[scope, key] = KnownStatement(binder, text, bound, statement.context, needs_grants)
 
     def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
         """Returns the statement's plan, and that plan bound.
@@ -231,7 +231,7 @@ class KnownStatements:
 
 
 def _is_short(bound: BoundStatement) -> bool:
-    """Returns whether the short path takes the statement: it uses only users' tables, and needs no worker."""
+    """Returns whether the short path takes the statement: it uses only users' tables, and has no effects."""
     if (
         bound.kind not in (PlanKind.SELECT, PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
         or bound.is_explained
@@ -246,9 +246,11 @@ def _is_short(bound: BoundStatement) -> bool:
             may_run_inline([fragment]) and fragment.tables for fragment in bound.fragments.values()
         )
     plan = bound.gathered.plan
-    if plan.inline_plan is None or plan.runs_code or plan.has_effects:
-        return False
-    return not bound.reads_only or (isinstance(plan.inline_plan, InlineSelect) and not plan.sequences)
+    return bool(plan.tables) and not (plan.runs_code or plan.has_effects)
+
+
+def _is_inline_read(plan: GatherPlan) -> bool:
+    return isinstance(plan.inline_plan, InlineSelect) and not plan.sequences
 
 
 class ReadRun:

@@ -42,7 +42,7 @@ from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
 from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PreparedRequest
-from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, prepare
+from nodes.sql.prepare import CatalogLookup, PlanCache, add_options, check_reserved_table, has_long_values, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
@@ -140,6 +140,15 @@ class StatementProcessor:
             else:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
+
+    def adopt(self, statement: Statement, planned: BoundStatement, user: int) -> list[BoundStatement]:
+        """Works like `plan` for a statement that the short path has `planned` (known_statements.py).
+
+        That plan is of the node's catalog, and leaves the grants to the shards. So it must read the latest rows.
+        """
+        self.authorizer.assign_roles([statement], user)
+        add_options(planned, statement)
+        return [planned]
 
     async def wait_for_conversion(self, error: ErrorInfo, deadline: int, catalog_ts: int = 0) -> None:
         """Pauses a statement that needs a definition of an earlier version (ddl/conversion.py), or raises its error."""

@@ -75,7 +75,9 @@ class ProtocolHandler:
             if run is not None:
                 self._begin_statement()
                 if isinstance(run, Portal):
-                    await self._guarded(self._answer_step(run))
+                    await self._guarded(self._answer_planned(run))
+                    if run.is_autocommit:
+                        await self._guarded(self._end_implicit_block())
                 else:
                     self._has_declined = not await self._short_path.answer(run)
                 if not self._has_declined:
@@ -83,13 +85,21 @@ class ProtocolHandler:
             elif not await self._process_message():
                 return
 
-    async def _answer_step(self, portal: Portal) -> None:
-        """Runs a statement of a block that the short path has planned, and answers all its messages."""
+    def _answer_planned(self, portal: Portal) -> Awaitable[None]:
+        """Answers all messages of a statement that the short path has planned."""
         is_prepared = self._short_path.accept(portal)
+        if portal.is_autocommit:  # after a schema change, it may turn out to need an implicit block
+            return self._session.retries.run(partial(self._run_planned, portal, is_prepared))
+        return self._run_planned(portal, is_prepared)
+
+    async def _run_planned(self, portal: Portal, is_prepared: bool) -> None:
         portal.rows = rows = await self._session.execute(portal)
         if is_prepared and self._short_path.describes:
             self._send_columns(rows.columns, portal.formats)
-        self._complete(rows, await self._send_rows(rows, portal.formats if is_prepared else None))
+        count = await self._send_rows(rows, portal.formats if is_prepared else None)
+        if portal.is_autocommit and self._session.transactions.block is not None:
+            await self._end_implicit_block()
+        self._complete(rows, count)
 
     def _begin_statement(self) -> None:
         """Starts the timeouts of a statement, and forgets an old request to cancel, unless the short path has done

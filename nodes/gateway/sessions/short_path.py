@@ -4,9 +4,9 @@ That saves most of the work of the *general way*, which leads through handler.py
 
 A *known statement* is a simple one whose text this node has seen before, and whose plan is ready
 (nodes/gateway/execution/known_statements.py). It comes as a Query, or as the Bind, Execute and Sync with which drivers
-run a prepared statement. In a READ COMMITTED block, it becomes a portal that has its plan, and runs as any other step.
+run a prepared statement. It becomes a portal that has its plan, and then runs as any other statement.
 
-A read that needs no transaction is a `ReadRun` instead, at its own snapshot. That may *decline* to give an answer, and
+A read that needs neither a transaction nor a worker is a `ReadRun` instead. That may *decline* to give an answer, and
 the handler then runs the statement in the general way.
 
 *Invariant*: the messages of a `ReadRun` stay unread until it has its answer. So if it declines, the handler finds them.
@@ -23,6 +23,7 @@ from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.pgwire import commands, messages
+from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import CACHED_CHARACTERS, SqlCommand
 from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
@@ -38,6 +39,8 @@ from txstore.protocol.sqlcommenter import split_comment
 # known to the deadlock detector.
 MAX_WAIT_MS = 500
 
+_KINDS = (CommandKind.READ, CommandKind.WRITE)
+_TEXT_FORMATS: tuple[list[int], ...] = ([], [FormatCode.TEXT])
 _EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # the portal's name is "", and 0 rows means all
 _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 
@@ -59,8 +62,7 @@ class ShortPath:
 
     def learn(self, command: SqlCommand, params: Row) -> None:
         """Offers a statement that has run in the general way to the node's known statements, if it may be one."""
-        is_step = command.kind == CommandKind.WRITE and self._session.transactions.block is not None
-        if command.kind != CommandKind.READ and not is_step:
+        if command.kind not in _KINDS:
             return
         if command.tokens or command.may_read_catalogs or len(command.sql) > CACHED_CHARACTERS:
             return
@@ -110,7 +112,7 @@ class ShortPath:
         self.describes = True
         sql, comment = split_comment(fields.string())
         fields.end()
-        return self._find(sql, comment, [])
+        return self._find(sql, comment, [], [])
 
     def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | Portal | None:
         """Takes the fields of a Bind, and the bytes `following` it, which must be [Describe,] Execute and Sync."""
@@ -121,23 +123,16 @@ class ShortPath:
         bind = messages.Bind(fields)
         statement = self._statement = self._session.statement(bind.statement)
         command = statement.command
-        if (
-            command is None
-            or command.kind not in (CommandKind.READ, CommandKind.WRITE)
-            or len(command.sql) > CACHED_CHARACTERS
-        ):
+        if command is None or command.kind not in _KINDS or len(command.sql) > CACHED_CHARACTERS:
             return None
-        # Only the unnamed portal with rows in the text format is served here.
-        if bind.portal or bind.result_formats not in ([], [FormatCode.TEXT]) or len(bind.cells) != len(statement.oids):
+        if bind.portal or len(bind.cells) != len(statement.oids) or (params := _parameters(bind, statement)) is None:
             return None
-        params = _parameters(bind, statement)
-        if params is None or (run := self._find(command.sql, statement.comment, params)) is None:
-            return None
+        run = self._find(command.sql, statement.comment, params, bind.result_formats)
         self._sql = command.leading_comment + command.sql
         is_outdated = isinstance(run, ReadRun) and statement.is_described and statement.columns != run.known.columns
         return None if is_outdated else run
 
-    def _find(self, sql: str, comment: str, params: Row) -> ReadRun | Portal | None:
+    def _find(self, sql: str, comment: str, params: Row, formats: list[int]) -> ReadRun | Portal | None:
         """Looks up the text among the known statements, and returns what fits the session's transaction."""
         session = self._session
         block = session.transactions.block
@@ -147,9 +142,7 @@ class ShortPath:
         now_us = statement_us if block is None else block.now_us
         session.user.check_memory_limit()
         settings = session.settings
-        match = self._known.find(
-            settings.plan_scope, sql, params, now_us, statement_us, settings.application, block is None
-        )
+        match = self._known.find(settings.plan_scope, sql, params, now_us, statement_us, settings.application)
         if match is None:
             return None
         known, bound = match
@@ -157,16 +150,29 @@ class ShortPath:
         self._comment = comment
         txn = None if block is None else block.txn
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
-        if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
+        is_beside = known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound)))
+        if is_beside and formats in _TEXT_FORMATS and known.tries_read_run():
             return ReadRun(session.gateway, session.user.account.id, known, bound, "" if txn is None else txn.id)
         statement = self._statement
         if statement is None and (parsed := commands.cached(session.user.account.id, sql)):
             statement = PreparedStatement(parsed[0], [])
         if statement is None:
             return None
-        portal = Portal(statement, params)
+        portal = Portal(statement, params, is_autocommit=block is None)
+        portal.formats = formats
         portal.planned = bound
-        return portal
+        return portal if block is not None or self._may_run_alone(portal, known.is_read) else None
+
+    def _may_run_alone(self, portal: Portal, is_read: bool) -> bool:
+        """Returns whether a statement outside a block is an ordinary one-shot request."""
+        session = self._session
+        command = portal.statement.query
+        if session.settings[guc.IDEMPOTENCY_KEY]:
+            return False
+        if command.kind == CommandKind.READ:
+            return is_read
+        # A write must not commit before its rows are sent, if sending them can fail.
+        return not (session.transactions.is_read_only or (command.returns_rows and portal.may_fail_after_running))
 
     def accept(self, portal: Portal) -> bool:
         """Takes the messages of a planned portal, and answers its Bind. Returns whether there is one."""

@@ -144,12 +144,11 @@ class SessionRunner:
         return await self._fetch_rows(block, command, statement, None)
 
     def run_planned(self, command: SqlCommand, params: Params, planned: BoundStatement) -> Awaitable[ResultSet]:
-        """Works like `run` for a statement that the short path has `planned`, in a block that may write."""
-        block = self._transactions.block
-        assert block is not None, "the short path runs steps only after BEGIN"
-        if block.unfetched is not None:
-            block.unfetched.check_settings()
-        block.has_queried = True
+        """Works like `run` for a statement that the short path has `planned`, and found to be allowed."""
+        if (block := self._transactions.block) is not None:
+            block.has_queried = True
+            if block.unfetched is not None:
+                block.unfetched.check_settings()
         return self._fetch_rows(block, command, self._statement(command, params), planned)
 
     async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
@@ -169,11 +168,11 @@ class SessionRunner:
     ) -> ResultSet:
         """Runs a statement in the way that the module's table gives, and prepares the reading of its further pages."""
         scope: ReadScope
-        fetch: Fetch
+        fetch: Callable[..., Awaitable[list[Result]]]  # a `Fetch` that also takes a plan
         if block is not None and not block.is_read_only:
             scope = block
             self._transactions.write_count += command.kind == CommandKind.WRITE
-            fetch = partial(self._transactions.run_step, block, command, planned=planned)
+            fetch = partial(self._transactions.run_step, block, command)
         else:
             scope = self._scope_of(block)
             may_turn_into_write = command.kind == CommandKind.READ and not scope.is_read_only
@@ -182,7 +181,7 @@ class SessionRunner:
         if shard:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
         else:
-            (result,) = await self._run_with_effects(command, [statement], partial(fetch, statement))
+            (result,) = await self._run_with_effects(command, [statement], partial(fetch, statement, planned))
         is_committed = (statement.writes or command.kind == CommandKind.WRITE) and not self._transactions.has_begun
         # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):
@@ -208,7 +207,9 @@ class SessionRunner:
         page = await self._fetch(command, fetch, paged)
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
-    async def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
+    async def _run_select(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, planned: BoundStatement | None = None
+    ) -> list[Result]:
         """Runs a SELECT outside a block. It is tried as a read, but may turn out to write or lock, as in a function.
 
         It then gets an interactive transaction. A one-shot request would commit before the rows are sent, and sending
@@ -219,7 +220,7 @@ class SessionRunner:
             try:
                 if key and statement.page is None:
                     return await self._read_under_key(key, scope, command, statement)
-                return await self._run_one_shot(scope, command, statement)
+                return await self._run_one_shot(scope, command, statement, planned)
             except SelectWrites as error:
                 if key and isinstance(error, SelectLocks):  # it locks through a view; the key stays for the next write
                     key = ""
@@ -253,7 +254,9 @@ class SessionRunner:
             raise outcome
         return outcome
 
-    async def _run_one_shot(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
+    async def _run_one_shot(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, planned: BoundStatement | None = None
+    ) -> list[Result]:
         """Runs a statement as a one-shot request. The first read chooses the snapshot of the `scope`.
 
         That is the snapshot of a read-only block, or of the statement's own further pages.
@@ -262,24 +265,26 @@ class SessionRunner:
         is_read_only = scope.is_read_only or statement.page is not None
         request = Request([statement], settings.timeout_ms, is_read_only or None)
         if command.kind == CommandKind.WRITE:
-            return await self._write(request, [command])
+            return await self._write(request, [command], planned)
         if scope.snapshot or settings[guc.AS_OF]:
             request.as_of = str(scope.snapshot or settings[guc.AS_OF])
         elif settings.reads_past:
             request.max_staleness_ms = int(settings[guc.STALENESS])
         request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
-        reply = await self._transactions.submit(request, [command])
+        reply = await self._transactions.submit(request, [command], planned)
         results = result_sets.results_of(reply)
         has_pages = bool(results[0].next) and not results[0].next.startswith(SPOOLED)
         if not scope.snapshot and reply.shards and (request.needs_snapshot_ts or has_pages):
             scope.snapshot = reply.ts
         return results
 
-    async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
+    async def _write(
+        self, request: Request, commands: Sequence[SqlCommand], planned: BoundStatement | None = None
+    ) -> list[Result]:
         """Sends a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL
         request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=self._locks.lock_fence)
-        reply = await self._transactions.submit(request, commands)
+        reply = await self._transactions.submit(request, commands, planned)
         self._on_committed(reply)
         # DDL returns no rows, so it does not matter if its results were lost.
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)

@@ -151,13 +151,19 @@ class Transactions:
 
     # -- one-shot requests
 
-    async def submit(self, request: Request, commands: Sequence[SqlCommand], reads_catalogs: bool = False) -> Reply:
+    async def submit(
+        self,
+        request: Request,
+        commands: Sequence[SqlCommand],
+        planned: BoundStatement | None = None,
+        reads_catalogs: bool = False,
+    ) -> Reply:
         """Runs a one-shot request. It first waits for a permit, because a user may run only so many at once
         (`UserState.requests`).
 
         `commands` are those of its statements, so that the position of an error can refer to the client's text. A
         request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
-        node.
+        node. `planned` is as in `StatementProcessor.adopt`.
         """
         _check_size(request.statements)
         request.held_locks = self.locks.claims
@@ -174,7 +180,7 @@ class Transactions:
                 answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
                 return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
             may_commit = commands[0].kind != CommandKind.READ or bool(request.key)
-            return await self.requester.submit(request, self._channel.announce, may_commit)
+            return await self.requester.submit(request, self._channel.announce, may_commit, planned)
         except StoreError as error:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
             raise commands[failed_index].locate_error(error) from None
@@ -217,7 +223,7 @@ class Transactions:
     ) -> list[Result]:
         """Runs a statement in the block's interactive transaction, which it begins if necessary.
 
-        `planned` is as in `InteractiveTxn.run`.
+        `planned` is as in `StatementProcessor.adopt`.
         """
         self.require_writer()  # the user may have lost that right since BEGIN
         if command.kind != CommandKind.READ:
