@@ -47,11 +47,11 @@ BUDGETS = {
     "read by a unique column": (960, [BY_UNIQUE]),
     "join by keys": (1_220, [JOIN]),
     "first rows of an index": (1_810, [NEWEST]),
-    "update by key": (1_260, [UPDATE]),
-    "save()": (1_290, [SAVE]),
-    "insert": (4_070, [INSERT]),
-    "transfer on one shard": (2_590, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "prepared updates in a block": (2_590, [PREPARED_UPDATE, PREPARED_UPDATE]),
+    "update by key": (1_195, [UPDATE]),
+    "save()": (1_220, [SAVE]),
+    "insert": (3_980, [INSERT]),
+    "transfer on one shard": (2_550, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "prepared updates in a block": (2_530, [PREPARED_UPDATE, PREPARED_UPDATE]),
     "transaction of three": (6_120, [BY_KEY, UPDATE, INSERT]),
 }
 

@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.gateway.execution.effects import extended
+from nodes.gateway.execution.effects import extended_raw
 from nodes.gateway.execution.expected_rows import read_expected
 from nodes.gateway.execution.postgres_runs import PostgresRuns
 from nodes.gateway.execution.row_marks import lock_chosen
@@ -135,9 +135,11 @@ class CodeRunner:
     async def run(self) -> msgspec.Raw:
         """Works like `Execution.complete`. The checks of constraints still have the lock timeout that code has set."""
         try:
-            return await self._execution.complete(self._evaluate)
+            result = await self._execution.complete(self._evaluate)
         finally:
             self._limit_lock_waits(0)
+        assert isinstance(result, msgspec.Raw), "only a worker runs code"
+        return result
 
     async def _evaluate(self, execution: Execution) -> GatherResult:
         """Repeats the run until one counts, writes its changes, and remembers the statement's profile."""
@@ -414,7 +416,7 @@ class CodeRunner:
         if self._plan.written and self._bound.kind == PlanKind.SELECT:
             outcome.effects.append(Effect(EffectKind.WROTE_ROWS, "", None))
         self.replay = [replace(step, lock_timeout_ms=run.lock_timeout_ms) for step in run.replay]
-        outcome.result = extended(outcome.result, run.notices, []) if run.notices else outcome.result
+        outcome.result = extended_raw(outcome.result, run.notices, []) if run.notices else outcome.result
         return outcome
 
     # -- locks

@@ -29,9 +29,18 @@ _NOTICES = Result.__struct_fields__.index("notices")
 _EFFECTS = Result.__struct_fields__.index("effects")
 
 
-def extended(result: Result | msgspec.Raw, notices: list[dict[str, str]], effects: list[Effect]) -> msgspec.Raw:
-    """Returns the Result encoded, with more notices and effects. It does not decode the rows."""
-    fields = _split(msgspec.msgpack.encode(result))
+def extended(
+    result: Result | msgspec.Raw, notices: list[dict[str, str]], effects: list[Effect]
+) -> Result | msgspec.Raw:
+    """Returns the Result with more notices and effects."""
+    if isinstance(result, Result):
+        return msgspec.structs.replace(result, notices=result.notices + notices, effects=result.effects + effects)
+    return extended_raw(result, notices, effects)
+
+
+def extended_raw(result: msgspec.Raw, notices: list[dict[str, str]], effects: list[Effect]) -> msgspec.Raw:
+    """Works like `extended` for an encoded Result, whose rows it does not decode."""
+    fields = _split(result)
     for position, added in ((_NOTICES, notices), (_EFFECTS, effects)):
         fields[position] = msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.decode(fields[position]) + added))
     return msgspec.Raw(msgspec.msgpack.encode(fields))

@@ -52,7 +52,7 @@ from nodes.gateway.execution.effects import (
 )
 from nodes.gateway.execution.gathering import Gathering, on_cached_tables
 from nodes.gateway.execution.index_aggregates import aggregate_behind_index
-from nodes.gateway.execution.inline_plans import run_inline_plan
+from nodes.gateway.execution.inline_plans import as_result, run_inline_plan
 from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.moving import clear_rows, move_rows, set_sequences
 from nodes.gateway.execution.read_log import ReadLog
@@ -69,6 +69,7 @@ from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.replay import Replayed, ReplayFailure
+from nodes.sql.fragments import ShardRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, PlanKind
 from nodes.workers.tasks import results_too_large
@@ -521,8 +522,8 @@ class Executor:
 
     async def _gathered(
         self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
-    ) -> msgspec.Raw:
-        """Runs a gathered statement in the way of its kind, and returns its encoded Result."""
+    ) -> Result | msgspec.Raw:
+        """Runs a gathered statement in the way of its kind. Its Result is encoded if a worker has made it."""
         bound.outcome.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
         execution = Execution(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
@@ -565,11 +566,14 @@ async def _evaluate_gathered(execution: Execution) -> GatherResult:
         return outcome
     is_large = False
     try:
-        outcome = await run_inline_plan(gateway, reads, execution.context, bound, await add_unions(execution))
-        if outcome is not None:
-            execution.checks += outcome.checks
+        run = await run_inline_plan(gateway, reads, execution.context, bound, await add_unions(execution))
+        if run is not None:
+            bound.outcome.evaluator = EvaluatedBy.GATEWAY
+            returned = ShardRows([] if bound.is_explained else run.result, run.row_count)
+            execution.inline_result = as_result(bound, returned)
+            execution.checks += run.checks
             is_large = reads.row_count >= gateway.host.constants.table_cache_rows
-            return outcome
+            return GatherResult(row_count=run.row_count, effects=bound.outcome.effects)
         gathering = Gathering(execution)
         outcome = await gathering.in_memory()
         if outcome is None and bound.fragments:

@@ -85,7 +85,9 @@ def _is_plain_read(bound: BoundStatement) -> bool:
     return all(fragment.snapshot_sql for fragment in bound.fragments.values())
 
 
-async def gathered(gateway: Services, reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
+async def gathered(
+    gateway: Services, reads: ShardReads, bound: BoundStatement, evaluated: Result | msgspec.Raw
+) -> Result:
     """Explains a gathered statement: first its reads, and then who has evaluated it.
 
     If that was PostgreSQL, `evaluated` is the encoded Result of its own EXPLAIN.
@@ -104,6 +106,7 @@ async def gathered(gateway: Services, reads: ShardReads, bound: BoundStatement, 
         lines.append(f"The gateway evaluates the {bound.kind.upper()} by its inline plan")
         return _result(bound, explanation)
     lines.append(f"PostgreSQL evaluates {reads.source}")
+    assert isinstance(evaluated, msgspec.Raw), "a worker has made it"
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
     if bound.explain_format == ExplainFormat.TEXT:
         lines += [f"  {line}" for (line,) in rows]

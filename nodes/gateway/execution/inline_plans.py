@@ -19,7 +19,6 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import try_inline
 from nodes.gateway.execution.union_searches import with_unions
-from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.reads import ReadContext
@@ -33,7 +32,6 @@ from nodes.storage.merge import merge
 from txstore.errors import ConstraintViolation, SnapshotTooOld, StoreError, internal_error
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import Result
-from txstore.protocol.workload import EvaluatedBy
 
 SAVEPOINT = "inline plan".ljust(64)  # no client can use so long a name
 # A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
@@ -47,24 +45,10 @@ VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")
 
 async def run_inline_plan(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
-) -> GatherResult | None:
-    """Runs the statement by its inline plan. Returns None if it has none, or if that falls back.
-
-    The caller runs or defers the result's `checks`.
-    """
-    run = await finished_run(gateway, reads, context, bound, gathered)
-    if run is None:
-        return None
-    bound.outcome.evaluator = EvaluatedBy.GATEWAY
-    returned = ShardRows([] if bound.is_explained else run.result, run.row_count)
-    result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, returned)))
-    return GatherResult(result, run.row_count, checks=run.checks, effects=bound.outcome.effects)
-
-
-async def finished_run(
-    gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> PlanRun | None:
-    """Works like `run_inline_plan`, but returns the finished run, whose rows are not encoded."""
+    """Runs the statement by its inline plan, and returns the finished run. Returns None if it has none, or if that
+    falls back. The caller runs or defers the run's `checks`.
+    """
     plan = None if gathered.page is not None else gathered.plan.inline_plan
     if bound.is_explained and not isinstance(plan, InlineSelect):  # it must not write, so it only searches
         plan = plan.search if isinstance(plan, InlineChange) else None

@@ -21,6 +21,7 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement, GatherStatement
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+from txstore.protocol.requests import Result
 
 
 class Execution:
@@ -49,29 +50,31 @@ class Execution:
         self.ranges: SequenceRanges | None = None  # the values of sequences that the next run may use
         self.spools: list[str] = []  # the directories that may hold the later pages of a large result
         self.checks: list[ConstraintCheck] = []  # the checks of constraints, which follow the writes
+        self.inline_result: Result | None = None  # if the event loop has evaluated it
         if reads.access.takes_locks and reads.log is None:
             reads.earlier = EarlierReads()
         self.marks = RowMarks(reads)
         if reads.searches is not None:
             self.marks.note(self.plan)
 
-    async def complete(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> msgspec.Raw:
+    async def complete(self, evaluate: Callable[[Execution], Awaitable[GatherResult]]) -> Result | msgspec.Raw:
         """Lets `evaluate` run the statement and write its changes. Then it verifies the plan, the constraints and the
-        expected number of rows, and returns the encoded Result.
+        expected number of rows, and returns the Result, which is encoded if a worker has made it.
 
         Raises StalePlan, IndexUnusable if the shards should run the statement themselves, or the error for the client.
         """
         try:
             outcome = await self._verified(evaluate)
+            result = outcome.result if self.inline_result is None else self.inline_result
             access = self.reads.access
             if outcome.effects and not self.bound.is_explained:
                 for_session = access.keep_effects(self.gathered, outcome.effects)
                 if self.gathered.session:
-                    outcome.result = extended(outcome.result, [], for_session)
+                    result = extended(result, [], for_session)
             if outcome.spooled_pages and not self.bound.is_carried_out:  # EXPLAIN shows no rows
                 access.keep_spool(self.spools[-1])
                 self.gateway.spool.keep(self.spools.pop(), self.reads.user, outcome.spooled_pages)
-            return outcome.result
+            return result
         finally:
             for directory in self.spools:
                 self.gateway.spool.delete(directory)
