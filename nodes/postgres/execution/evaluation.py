@@ -10,16 +10,15 @@ collides, and the children of a deleted row. loader.py explains *hidden keys* an
 With few rows, all steps are prepared statements. They form one pipeline, and so take one round trip, unless code needs
 a look at a step's outcome. Many rows need COPY and ANALYZE instead, and these run as scripts.
 
-A result that is too large for one answer is *spooled*: its later pages go to temporary files.
 See docs/architecture/sql.md#gathered-statements.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from itertools import chain
 from typing import Any, ClassVar
 
@@ -35,17 +34,13 @@ from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.rewriting import mentions_relative_time, time_parameter
 from nodes.postgres.client.connection import (
     CHUNK_ROWS,
-    MAX_WARNINGS,
-    Cells,
     PostgresLost,
     Result,
-    result_too_large,
-    size_of,
 )
 from nodes.postgres.client.prepared import Command, commands_of, script_of
-from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.deltas import as_changes
 from nodes.postgres.execution.nested_loops import NO_NESTED_LOOPS, avoid_quadratic_joins, may_be_quadratic
+from nodes.postgres.execution.results import ResultWriter
 from nodes.postgres.execution.sequences import read_sequences, sequences_query, set_sequences_commands
 from nodes.postgres.loader import report_damage
 from nodes.postgres.planning import permission_checks, time_input
@@ -67,10 +62,9 @@ from nodes.sql.text import uses_name
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
-from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.quoting import quote, quote_literal
-from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column, Value
+from txstore.protocol.requests import Column
 from txstore.protocol.requests import Result as StatementResult
 
 # A statement with more changes is evaluated by external.py.
@@ -81,17 +75,9 @@ MAX_PIPELINED_BYTES = 1 << 20  # of the packed rows; escaping may multiply them
 MAX_LOADED_ENTRIES = 10_000  # of one table's indexes; more take longer than suspending those that are not needed
 MAX_GENERIC_ARRAY_CHARACTERS = 500
 
-# These limit a page of a spooled result.
-SPOOL_ROWS = 20_000
-SPOOL_BYTES = 4 << 20
-
-MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the event loop
-ROW_CELLS = 4  # a row by itself costs as much as this many cells
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)  # these show the bodies of routines
 _UNTOUCHED = "WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 _BEGIN = "BEGIN; SET CONSTRAINTS ALL DEFERRED"
-
-_result_parser: Callable[[str], Callable[[str], Value]] = lru_cache(maxsize=256)(types.result_parser)
 
 
 class PreparedPlan:
@@ -211,7 +197,7 @@ class Evaluation:
             rows.unpack(stored.table, packed) for stored, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
         self._replaces_time_input = self._plan.time_input != TimeInput.NONE
-        self._spooled_pages = 0
+        self._results = ResultWriter(database, work)
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
         self._may_pipeline = may_pipeline
         self._avoids_full_scans = False
@@ -291,7 +277,7 @@ class Evaluation:
             for stored in (plan.tables[at] for at in plan.written):
                 filled[stored.table.sql_name] += self._added
             self._roll_back(filled)
-        outcome.spooled_pages = self._spooled_pages
+        outcome.spooled_pages = self._results.spooled_pages
         outcome.clock_readings = list(database.connection.clock_readings)
         if plan.sequences and before is not None and database.connection.is_open:
             outcome.seq_states = outcome.seq_states or read_sequences(database, self._sequences)
@@ -774,89 +760,13 @@ class Evaluation:
         return [self._plan.sql]
 
     def _result(self, sql: str) -> GatherResult:
-        """Runs the statement, and returns the first page of its result. The others go to files."""
+        """Runs the statement, and returns the first page of its result."""
         connection = self._database.connection
-        spool = self._work.spool
-        pages = self._pages(sql)
-        first_page, has_more = next(pages)
-        for number, (page, is_followed) in enumerate(pages, 1):
-            self._spooled_pages = number
-            assert spool is not None, "only a spooled result has several pages"
-            try:
-                encoded = self._encode(page, len(page), number + 1 if is_followed else 0).result
-                space.write(msgspec.structs.replace(spool, page=number).file, bytes(encoded))
-            except BaseException:
-                connection.close()
-                raise
-        # The first page of a spooled SELECT counts only its own rows. `GatherResult.row_count` gets the total.
-        count = len(first_page) if has_more and not self._plan.written else connection.row_count
-        outcome = self._encode(first_page, count, int(has_more))
-        outcome.row_count += connection.row_count - count
-        return outcome
-
-    def _pages(self, sql: str) -> Iterator[tuple[Cells, bool]]:
-        """Yields each page, and whether another one follows."""
-        connection = self._database.connection
-        is_spooled = self._work.spool is not None
-        page: Cells = []
-        total = 0
         if self._statement is not None:
             chunks = connection.receive(self._statement, self.chunk_rows)
         else:
             chunks = connection.stream(sql, self._params(), self.chunk_rows)
-        for row in chain.from_iterable(chunks):
-            size = size_of(row)
-            if is_spooled and page and (len(page) >= SPOOL_ROWS or total + size > SPOOL_BYTES):
-                yield page, True
-                page = []
-                total = 0
-            page.append(row)
-            total += size
-            if total > MAX_BYTES:
-                connection.close()
-                raise self._too_large()
-        yield page, False
-
-    @property
-    def _could_spool(self) -> bool:
-        return self._work.gathered.may_spool and self._work.spool is None
-
-    def _too_large(self) -> TooLarge:
-        """Returns the error for a result that is too large. If the result could be spooled, the error makes the gateway
-        try that.
-        """
-        return overflow(str(result_too_large())) if self._could_spool else result_too_large()
-
-    def _encode(self, returned: Cells, count: int, next_page: int) -> GatherResult:
-        """Encodes one page of the result, after the rows of `prior_result`. `count` is added to its row count.
-        `next_page` is the number of the spooled page that follows, or 0.
-        """
-        work = self._work
-        result = (
-            msgspec.msgpack.decode(work.prior_result, type=StatementResult)
-            if work.prior_result
-            else StatementResult(list(work.columns))
-        )
-        if work.explains or work.as_text:
-            result.rows += [[None if cell is None else cell.decode() for cell in row] for row in returned]
-        else:
-            parsers = [_result_parser(column.type) for column in work.columns]
-            result.rows += [
-                [None if cell is None else parse(cell.decode()) for parse, cell in zip(parsers, row, strict=True)]
-                for row in returned
-            ]
-        result.row_count += count
-        width = 1 if work.explains else len(work.columns)
-        if self._could_spool and len(result.rows) * (ROW_CELLS + width) > MAX_UNSPOOLED_CELLS:
-            raise self._too_large()
-        if self._plan.reads_catalogs:
-            result.notices = [_left_out_notice(self._database, name) for name in self._database.broken][:MAX_WARNINGS]
-        if work.spool is not None and next_page:
-            result.next = SPOOLED + msgspec.msgpack.encode(msgspec.structs.replace(work.spool, page=next_page))
-        encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
-        if len(encoded) > 2 * MAX_BYTES or (work.prior_result and len(encoded) > MAX_BYTES):
-            raise self._too_large()
-        return GatherResult(msgspec.Raw(encoded), result.row_count)
+        return GatherResult(*self._results.write(chunks))
 
     @property
     def _max_compared_rows(self) -> int:
@@ -923,12 +833,6 @@ class Evaluation:
 
     def _acting_roles(self) -> set[int]:
         return permission_checks.acting_roles(self._database, self._plan, self._used_entries())
-
-
-def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:
-    """Returns the warning that a query of the catalogs does not show this broken entry."""
-    message = f"{database.describe_broken(name)}, so the catalogs and dumps leave it out"
-    return {"severity": "WARNING", "sqlstate": LEFT_OUT, "message": message}
 
 
 def encoded_steps(context: ReadContext, changed: list[TableDelta], shown_keys: Sequence[int] = ()) -> list[msgspec.Raw]:

@@ -26,7 +26,7 @@ from txstore.protocol.workload import RequestState
 LIMITS = (
     "nodes.core.txn.participant.row_locks:MAX_ROW_LOCKS=220",
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
-    "nodes.postgres.execution.evaluation:SPOOL_ROWS=150",
+    "nodes.postgres.execution.results:SPOOL_ROWS=150",
     "nodes.postgres.execution.evaluation:MAX_CHANGED_ROWS=150",
     "nodes.gateway.execution.row_set:MAX_GATHERED_BYTES=9000",
     "nodes.gateway.execution.row_set:MAX_IN_MEMORY_BYTES=4000",
