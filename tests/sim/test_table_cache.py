@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from tests.sim.env.timeline import SECOND
@@ -9,6 +11,7 @@ from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep
 
 TABLE = ("CREATE TABLE t (id int PRIMARY KEY)", "INSERT INTO t SELECT generate_series(1, 1000)")
+COUNT = "SELECT cardinality(array_agg(id)) FROM t WHERE id = ANY($1)"
 
 
 @pytest.mark.parametrize(("rows", "copies"), [(60, 1), (10, 0)])
@@ -16,9 +19,18 @@ def test_small_reads_lead_to_a_copy_once_their_rows_add_up(rows: int, copies: in
     with lockstep(*TABLE, table_cache_rows=100) as cluster:
         client = Client(cluster, 1)
         for _ in range(5):
-            answer = client.rows(
-                "SELECT cardinality(array_agg(id)) FROM t WHERE id = ANY($1)", list(range(1, rows + 1))
-            )
-            assert answer == [[rows]]
+            assert client.rows(COUNT, list(range(1, rows + 1))) == [[rows]]
             cluster.run(SECOND)
         assert cached_tables(client.driver) == copies
+
+
+def test_a_text_leaves_the_copies_once_its_reads_are_small_again() -> None:
+    with lockstep(*TABLE, table_cache_rows=1_000) as cluster:
+        client = Client(cluster, 1)
+        for _ in range(4):
+            client.rows(COUNT, list(range(1, 101)))
+            cluster.run(SECOND)
+        cache = client.driver.gateway.table_cache
+        with patch.object(cache, "read", wraps=cache.read) as read:
+            assert [client.rows(COUNT, [7]) for _ in range(12)] == [[[1]]] * 12
+        assert read.call_count == 8

@@ -119,6 +119,7 @@ class GatheredRows:
             return None  # the shards may return the result in pages, which need no files
         if outcome.is_stale:
             raise StalePlan(0)
+        execution.gateway.table_cache.record_cached(execution.bound.text, sum(outcome.cached_rows_read))
         reads.source = "this node's cached tables"
         reads.matches_by_table.clear()  # a try on the shards may have stopped early
         for stored, row_count in zip(execution.plan.tables, outcome.cached_rows_read, strict=False):

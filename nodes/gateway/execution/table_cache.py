@@ -13,6 +13,7 @@ TiDB's TiFlash is the model.
 from __future__ import annotations
 
 import logging
+import math
 from typing import Any
 
 import msgspec
@@ -42,6 +43,7 @@ from txstore.protocol.feed import MAX_PAGE_CHANGES
 MIN_LARGE_READS = 2
 SCANNED_PER_GATHERED = 20  # a shard scans this many rows in the time that it takes to gather and load one
 COPIED_PER_GATHERED = 10  # see `record_gathered`
+SMALL_READS_PER_GATHERED = 4  # gathering the fewest rows that count takes as long as so many small reads of the copies
 MAX_TABLES = 200
 MAX_TEXTS = 2_000
 MAX_ROUNDS = 10  # the copies get this many rounds of changes to reach a snapshot
@@ -87,7 +89,8 @@ class TableCache:
         self._router = router
         self._statements = statements
         self._copies: dict[tuple[int, int], TableCopy] = {}  # by id and version
-        self._texts: dict[int, None] = {}  # the hashes of the texts of large reads, oldest first
+        # This has the hashes of the texts of large reads, oldest first, and how many small reads each may still make.
+        self._texts: dict[int, float] = {}
         self._gathered_rows: dict[int, int] = {}  # by the hash of a text; see `record_gathered`
         self._snapshots = snapshots
         self._due_at = 0  # the tick of the next maintenance
@@ -125,7 +128,7 @@ class TableCache:
 
         The read counts as large once the missing copies have at most COPIED_PER_GATHERED times the rows of such reads.
         """
-        if not row_count < self._host.constants.table_cache_rows <= row_count * SCANNED_PER_GATHERED:
+        if not self._min_gathered_rows <= row_count < self._host.constants.table_cache_rows:
             return
         if len(self._gathered_rows) > MAX_TEXTS:
             self._gathered_rows.clear()
@@ -133,17 +136,30 @@ class TableCache:
         missing = [self._statements.table_statistics.of(table) for table in tables if self._copy_of(table) is None]
         are_known = all(statistics.generation for statistics in missing)
         if are_known and sum([statistics.rows for statistics in missing]) <= total * COPIED_PER_GATHERED:
-            self.record_large_read(text, tables, user)
+            self.record_large_read(text, tables, user, SMALL_READS_PER_GATHERED * row_count / self._min_gathered_rows)
+
+    def record_cached(self, text: str, row_count: int) -> None:
+        """Notes how many rows of the copies a SELECT has read. With its latest values, it may be faster without."""
+        if row_count < self._min_gathered_rows and self.was_large(text):
+            self._texts[hash(text)] -= 1
+            if self._texts[hash(text)] <= 0:
+                del self._texts[hash(text)]
+
+    @property
+    def _min_gathered_rows(self) -> float:
+        return self._host.constants.table_cache_rows / SCANNED_PER_GATHERED
 
     def _copy_of(self, table: TableDef) -> TableCopy | None:
         copy = self._copies.get((table.id, table.version))
         return copy if copy is not None and copy.ts else None
 
-    def record_large_read(self, text: str, tables: list[TableDef], user: int) -> None:
-        """Remembers the normalized text, and counts the read for each table. One that is worth a copy gets it soon."""
+    def record_large_read(self, text: str, tables: list[TableDef], user: int, small_reads: float = math.inf) -> None:
+        """Remembers the normalized text until it has made so many `small_reads` of the copies. It counts the read for
+        each table, and one that is worth a copy gets it soon.
+        """
         if any(table.id == CATALOG_TABLE or table.is_materialized_view for table in tables):
             return
-        self._texts[hash(text)] = None
+        self._texts[hash(text)] = max(small_reads, self._texts.get(hash(text), 0.0))
         if len(self._texts) > MAX_TEXTS:
             del self._texts[next(iter(self._texts))]
         for table in tables:
