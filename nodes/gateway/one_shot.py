@@ -6,7 +6,7 @@ A *one-shot* request brings all statements of its transaction at once, so it own
 
     plan ─┬─ read one snapshot ───────────────────────────────────────────────────────┬─ reply
           ├─ attempt in a single round (single_round.py) ── check the rows ── decide ─┤
-          └─ attempt in steps (multi_step.py) ──────────────────────────────── decide ─┘
+          └─ attempt in steps (multi_step.py) ─────────────────────────────── decide ─┘
 
 *Invariants*:
 - A retry takes a new id and keeps its priority. It begins only when the last attempt certainly did not happen.
