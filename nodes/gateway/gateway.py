@@ -29,6 +29,7 @@ from nodes.gateway.copy_requests import copy_out
 from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.dispatch.retries import send_fence
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
 from nodes.gateway.execution.ddl.conversion import CatalogConverter
 from nodes.gateway.execution.ddl.online import StagedEntrySweeper
@@ -39,7 +40,6 @@ from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
 from nodes.gateway.execution.table_statistics import StatisticsCache
-from nodes.gateway.failures.retries import send_fence
 from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost

@@ -32,6 +32,7 @@ from nodes.core.txn.priorities import provisional_priority
 from nodes.gateway.authorization.ownership import ownership_error
 from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.forwarding import Forwarder
+from nodes.gateway.dispatch.retries import send_fence, settle
 from nodes.gateway.execution import before_commit
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_catalog
@@ -42,7 +43,6 @@ from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.gateway.failures.errors import GatewayCause, txn_timed_out
-from nodes.gateway.failures.retries import send_fence, settle
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse

@@ -31,6 +31,7 @@ from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConfl
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
 from nodes.gateway.copy_requests import with_insert
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
+from nodes.gateway.dispatch.retries import pause_after, settle
 from nodes.gateway.execution import before_commit
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.online import OnlineChange
@@ -46,7 +47,6 @@ from nodes.gateway.execution.statements import Rows
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.gateway.failures.errors import GatewayCause, StalePlan, is_fenced
 from nodes.gateway.failures.restarts import in_pages
-from nodes.gateway.failures.retries import pause_after, settle
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING

@@ -128,10 +128,6 @@ def read_by_volatile(entries: Catalog, code: list[TableDef], tables: list[TableD
     return [table for table in tables if table.name in names]
 
 
-def has_triggers(entries: Catalog, table: TableDef) -> bool:
-    return entries.has_code and any(part.kind == EntryKind.TRIGGER for part in entries.parts(table))
-
-
 def needs_routine(entries: Catalog, dependents: Iterable[TableDef]) -> bool:
     """Returns whether one of these entries is a routine, or may need one directly or indirectly."""
     needed = closure(dependents, entries.dependencies) if entries.has_code else []

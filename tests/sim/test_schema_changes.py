@@ -386,3 +386,15 @@ def test_a_unique_index_whose_gateway_has_died_stops_refusing_rows(store: Schema
     store.cluster.crash(1)
     until(store.simulation, lambda: not store.staged())
     assert isinstance(store.submit("UPDATE t SET a = 1", node=2)(), Reply)
+
+
+def test_code_meets_a_duplicate_while_an_index_of_its_table_is_being_built(store: SchemaTestbed) -> None:
+    store.execute(
+        "INSERT INTO t SELECT n, n, -n FROM generate_series(21, 120) AS n",
+        """CREATE FUNCTION adds(key int) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO t VALUES (key, 0, 0); RETURN true; EXCEPTION WHEN unique_violation THEN RETURN false; END $$""",
+    )
+    store.submit("CREATE INDEX ON t (b)", timeout_ms=100_000)
+    until(store.simulation, store.staged)
+    assert store.query("SELECT adds(116)") == [[False]]
+    assert store.staged()

@@ -127,7 +127,7 @@ class Gathering:
             else:
                 scans = await self._reader.gather_first(first_rows, scans)
             try:
-                outcome = await self._with_partners(scans, first_rows)
+                outcome = await self._evaluation(scans, WHOLE).run(first_rows)
             except _RetrySkipLocked as retry:
                 if first_rows is not None:
                     first_rows.limit *= retry.growth
@@ -147,20 +147,6 @@ class Gathering:
         if execution.bound.is_explained:
             return await self._evaluation(scans, WHOLE, explains=True).run(first_rows)
         return outcome
-
-    async def _with_partners(self, scans: dict[int, Fetched], first_rows: FirstRows | None) -> GatherResult:
-        """Evaluates the statement on the rows of the `scans`, and once more if a missing row may have made it fail.
-
-        If a table is scanned twice, PostgreSQL may compute a subquery for a row that only the other scan needs. That
-        row is not part of the result, but without its partners it could cause a division by zero, for instance.
-        """
-        try:
-            return await self._evaluation(scans, WHOLE).run(first_rows)
-        except BadRequest as error:
-            failure = error
-        if not failure.info.sqlstate.startswith(DATA_EXCEPTION) or not await self._reader.add_partners(scans):
-            raise failure
-        return await self._evaluation(scans, WHOLE).run(first_rows)
 
     async def _write_in_pages(self) -> GatherResult:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
@@ -285,6 +271,8 @@ class _Evaluation:
             if outcome.locked or outcome.locked_files:
                 await self._lock_chosen(outcome)
             needs_another = await self._reader.add_dependent_rows(outcome, self._rows)
+        if not needs_another and outcome.error is not None and outcome.error.sqlstate.startswith(DATA_EXCEPTION):
+            needs_another = await self._reader.add_partners(self._scans, self._rows)
         self._runs.note_files(outcome, is_last=not needs_another)
         return await self._task() if needs_another else None
 

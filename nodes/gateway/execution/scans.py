@@ -158,35 +158,6 @@ class ScanReader:
         )
         return count
 
-    async def add_partners(self, by_scan: dict[int, Fetched]) -> bool:
-        """Adds the join partners of the rows that other scans of the same table have found, which PostgreSQL sees too.
-        Returns whether any row is new.
-
-        A table that is scanned twice gets no further rows, because these would need partners again.
-        """
-        plan = self._execution.plan
-        tables = [plan.scans[number].table for number in by_scan]
-        if len(set(tables)) == len(tables) or plan.skip_locked_scans:
-            return False
-        limited = -1 if plan.top_n is None else plan.top_n.scan
-        has_added = False
-        for number in list(by_scan):  # in the order in which they were read
-            scan = plan.scans[number]
-            if scan.sources and tables.count(scan.table) == 1 and number != limited:
-                fetched = await self.read_alone(self.locate(number, self._of_whole_tables(by_scan)))
-                table = plan.tables[scan.table].table
-                has_added |= await self._reads.compute(NewRows(table, by_scan[number].packed, fetched.packed))
-                by_scan[number] = Fetched(by_scan[number].batches + fetched.batches)
-        return has_added
-
-    def _of_whole_tables(self, by_scan: dict[int, Fetched]) -> dict[int, Fetched]:
-        """Returns for each scan the rows that any scan of its table has found."""
-        scans = self._execution.plan.scans
-        by_table: dict[int, list[RowBatch]] = {}
-        for number, fetched in by_scan.items():
-            by_table.setdefault(scans[number].table, []).extend(fetched.batches)
-        return {number: Fetched(by_table[scans[number].table]) for number in by_scan}
-
     async def gather_page(self, pages: TablePages) -> dict[int, Fetched]:
         """Works like `gather` for the next of the `pages` of a write."""
         paged_scan = self._execution.plan.paged_scan
@@ -313,6 +284,31 @@ class ScanReader:
             else:
                 has_more = has_more or has_added
         return has_more
+
+    async def add_partners(self, by_scan: dict[int, Fetched], rows: GatheredRows) -> bool:
+        """Adds the join partners of the rows that only another scan of their table needs. Returns whether any is new.
+
+        PostgreSQL sees these rows in each scan. They are not part of the result, but without their partners they could
+        cause a division by zero, for instance. A table that is scanned twice gets no rows, which would need partners
+        in turn.
+        """
+        plan = self._execution.plan
+        tables = [plan.scans[number].table for number in by_scan]
+        if len(set(tables)) == len(tables) or plan.skip_locked_scans or rows.directory:
+            return False
+        limited = [plan.paged_scan, *[first.scan for first in (plan.top_n, plan.stream) if first is not None]]
+        has_added = False
+        for number in by_scan:  # in the order in which they were read
+            scan = plan.scans[number]
+            if scan.sources and tables.count(scan.table) == 1 and number not in limited:
+                read = self.locate(number, by_scan)
+                for source, (table, _) in read.sources.items():
+                    read.sources[source] = table, list(rows.in_memory[plan.scans[source].table])
+                packed = (await self.read_alone(read)).packed
+                if await self._reads.compute(NewRows(read.stored.table, list(rows.in_memory[scan.table]), packed)):
+                    rows.add(scan.table, packed)
+                    has_added = True
+        return has_added
 
     async def _add(self, plans: list[ReadPlan], rows: GatheredRows) -> bool:
         """Adds the rows of the read plans to those in memory. Returns whether any is new."""

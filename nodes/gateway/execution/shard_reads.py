@@ -340,9 +340,9 @@ class ShardReads:
             answers = await self.run(reads.together([step, parents]))
         finally:
             self._rounds = self.access
-        found = {shard: iter(answers[shard][len(step.get(shard, ())) :]) for shard in parents}
+        of_parents = {shard: iter(answers[shard][len(step.get(shard, ())) :]) for shard in parents}
         for check, plan in lookups:
-            batches = _batches(_answers_to(plan, found))
+            batches = _batches(_answers_to(plan, of_parents))
             self.row_count += sum([batch.row_count for batch in batches])
             if not _is_proved(check, Fetched(batches)):
                 return list(checks)

@@ -49,7 +49,7 @@ async def single_round(
     # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
     if first.isolation is not Isolation.SERIALIZABLE and any(map(isolation.locks_pushed_range, bound_statements)):
         return None
-    if all(each.is_direct for each in bound_statements):
+    if all(planned.is_direct for planned in bound_statements):
         return SingleRound(bound_statements, parts_of(bound_statements))
     if bound.gathered is None or len(bound_statements) > 1 or not may_be_inline:
         return None

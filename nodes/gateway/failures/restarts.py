@@ -1,7 +1,7 @@
 """Lists why a statement runs again: a *restart* (docs/architecture/sql.md#restarts).
 
 `StatementRun.prepare_restart` decides on each, and changes what must change first (execution/executor.py). A failure
-that it cannot mend is the transaction's (retries.py), or the client's.
+that it cannot mend is the transaction's (dispatch/retries.py), or the client's.
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """

@@ -77,7 +77,6 @@ MAX_GENERIC_ARRAY_CHARACTERS = 500
 
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)  # these show the bodies of routines
 _UNTOUCHED = "WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
-_BEGIN = "BEGIN; SET CONSTRAINTS ALL DEFERRED"
 
 
 class PreparedPlan:
@@ -608,7 +607,13 @@ class Evaluation:
             for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))
             if table_rows
         ]
-        commands = [*commands_of(_BEGIN), *self._without_triggers(inserts), *queries, *self._session_commands(), *enter]
+        commands = [
+            *commands_of(self._begin_sql()),
+            *self._without_triggers(inserts),
+            *queries,
+            *self._session_commands(),
+            *enter,
+        ]
         connection.send_ahead([*commands, *self._commands_ahead()])
         return connection.fetch(commands)
 
@@ -667,7 +672,7 @@ class Evaluation:
         building.
         """
         staged = self._database.staged_indexes_sql(stored.table for stored in self._written)
-        return f"{_BEGIN}; {staged}"
+        return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
 
     def _resume_sql(self, skipped: str = "'{}'") -> str:
         plan = self._plan

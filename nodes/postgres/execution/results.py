@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -16,13 +16,12 @@ from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import MAX_WARNINGS, Cells, result_too_large, size_of
 from nodes.postgres.client.temp_files import space
+from nodes.sql.gather.pages import SpoolCursor
+from nodes.sql.plan import GatherStatement
 from nodes.sql.values import types
 from txstore.errors import TooLarge
 from txstore.protocol.json_values import large_as_text
-from txstore.protocol.requests import LEFT_OUT, SPOOLED, Result, Value
-
-if TYPE_CHECKING:
-    from nodes.postgres.execution.evaluation import EvaluateGathered
+from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column, Result, Value
 
 # These limit a page of a spooled result.
 SPOOL_ROWS = 20_000
@@ -34,7 +33,21 @@ ROW_CELLS = 4  # a row by itself costs as much as this many cells
 _result_parser: Callable[[str], Callable[[str], Value]] = lru_cache(maxsize=256)(types.result_parser)
 
 
+class ResultTask(Protocol):
+    """A task with a result. `EvaluateGathered` explains these fields."""
+
+    gathered: GatherStatement
+    columns: tuple[Column, ...]
+    prior_result: bytes
+    as_json: bool
+    as_text: bool
+    explains: bool
+    spool: SpoolCursor | None
+
+
 class EncodedResult(NamedTuple):
+    """Holds an encoded Result, and the number of rows that its statement has returned or written."""
+
     result: msgspec.Raw
     row_count: int
 
@@ -42,7 +55,7 @@ class EncodedResult(NamedTuple):
 class ResultWriter:
     """Writes the result of one task. `spooled_pages` counts its files, also after an error."""
 
-    def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
+    def __init__(self, database: EmbeddedDatabase, work: ResultTask) -> None:
         self.spooled_pages = 0
         self._database = database
         self._work = work

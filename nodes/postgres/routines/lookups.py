@@ -144,6 +144,7 @@ def _sources_of(
 
 
 def _explains(lookup: ExpectedLookup, table_id: int, scan: Scan, candidates: list[list[KeySource]]) -> bool:
-    if lookup.table_id != table_id or [each.column for each in lookup.equal] != [each.column for each in scan.equal]:
+    expected, compared = ([equal.column for equal in filters] for filters in (lookup.equal, scan.equal))
+    if lookup.table_id != table_id or expected != compared:
         return False
     return all(source in possible for source, possible in zip(lookup.sources, candidates, strict=True))

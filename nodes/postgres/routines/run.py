@@ -232,9 +232,7 @@ class CodeRun(Evaluation):
 
     def _begin_commands(self) -> list[Command]:
         """Returns the last commands before the statement."""
-        # PostgreSQL does not report a plan that it has cached, be it of a routine or of a foreign key.
-        may_have_cached = self._database.connection.planned_routines or self._settings["plan_cache_mode"] == "auto"
-        return [Command("SAVEPOINT code"), _set_local(self._settings), *([_DISCARD_PLANS] if may_have_cached else [])]
+        return [Command("SAVEPOINT code"), _set_local(self._settings)]
 
     def _may_read_catalogs(self) -> bool:
         return self._reach.may_use_any_entry or super()._may_read_catalogs()
@@ -284,6 +282,9 @@ class CodeRun(Evaluation):
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write, discovery.failures)
         self._run_own(self._begin_commands())
+        # PostgreSQL does not report a plan that it has cached, be it of a routine or of a foreign key.
+        if connection.planned_routines or self._settings["plan_cache_mode"] == "auto":
+            connection.fetch([_DISCARD_PLANS])
         connection.sandbox = self._recorder
         started_at = time.monotonic()
         has_failed = True
@@ -472,6 +473,7 @@ class CodeRun(Evaluation):
             written = self._plan.tables[at].table
             count = [table for table, _ in versions or ()].count(str(written.id))
             filled[written.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
+        self._database.vacuum.count_dead_entries(len(self._database.connection.planned_routines))
         self._database.vacuum.count_dead_entries(10 * (self._recorder.changes_schema or bool(self._recorder.refreshed)))
         if self._recorder.changes_schema:
             self._database.forget_types()

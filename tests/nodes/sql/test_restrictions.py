@@ -139,6 +139,9 @@ def test_a_row_that_only_another_scan_needs_gets_its_partners_before_it_causes_a
     shares = "SELECT id, 1 / coalesce(weight, 0) AS share FROM boxes LEFT JOIN parts ON box = id OFFSET 0"
     sql = f"SELECT b.id FROM boxes AS a JOIN ({shares}) AS b ON b.id = a.next WHERE a.id = 1 AND share > 0"
     assert [list(row) for row in databases.ours.query(sql).rows] == [[2]]
+    databases.run("CREATE TABLE numbered (id serial, box int)")
+    inserted = databases.ours.query(f"INSERT INTO numbered (box) SELECT 0 UNION ALL {sql} RETURNING *")
+    assert [list(row) for row in inserted.rows] == [[1, 0], [2, 2]]
     databases.run("DELETE FROM parts WHERE box = 2")
     assert databases.ours.query(sql).error == "22012"
 

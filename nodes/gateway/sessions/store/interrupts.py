@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from nodes.gateway.failures.retries import SETTLED
+from nodes.gateway.dispatch.retries import SETTLED
 from nodes.gateway.sessions.base.scheduler import Scheduler
 from nodes.gateway.tasks import Canceller, Future
 from nodes.pgwire.errors import cancelled, timed_out

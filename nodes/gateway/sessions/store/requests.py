@@ -2,7 +2,7 @@
 
 A *one-shot request* has all statements of its transaction, and commits by itself. An *interactive transaction* stays
 open for one call after another. Both settle an unknown outcome by a fence before they answer a session
-(nodes/gateway/failures/retries.py).
+(nodes/gateway/dispatch/retries.py).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.oracle import at_ms
-from nodes.gateway.failures.retries import pause_after
+from nodes.gateway.dispatch.retries import pause_after
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest

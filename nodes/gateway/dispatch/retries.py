@@ -1,8 +1,8 @@
 """Has the means to run a whole transaction again: the pause before a *retry*, and the fence that makes one safe.
 
-A restart repeats a statement (restarts.py). If the transaction itself has failed, whoever has all its statements
-retries it: `OneShotRequest` for a request, and otherwise the client. `AutoRetry` stands in for an SQL client that has
-not said BEGIN, because it can read that client's messages again (sessions/retries.py).
+A restart repeats a statement (failures/restarts.py). If the transaction itself has failed, whoever has all its
+statements retries it: `OneShotRequest` for a request, and otherwise the client. `AutoRetry` stands in for an SQL client
+that has not said BEGIN, because it can read that client's messages again (sessions/retries.py).
 
 To *fence* a transaction is to abort it unless it has committed, after which its outcome is certain.
 
