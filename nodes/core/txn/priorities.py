@@ -2,7 +2,7 @@
 
 A priority is 20 bytes, compared bytewise: a time, then the unique part of the transaction's id. The BEGIN of a remote
 client gets the oracle's time. Every other transaction saves that round trip and begins with a *provisional* priority,
-which makes it younger than every timestamped transaction. One in steps asks the oracle beside its first step, which
+which makes it younger than every timestamped transaction. One in steps asks the oracle at once, and its first step
 ends only with that answer (gateway/session.py). A single attempt gets its timestamp after `TIMESTAMP_AFTER_TICKS`, and
 before any retry.
 
