@@ -110,6 +110,39 @@ def test_the_check_of_a_foreign_key_travels_with_its_write(client: Client, body:
     assert session.run(insert(99), "ROLLBACK") == ["23503", "ROLLBACK"]
 
 
+def test_a_duplicate_neither_waits_for_its_parent_nor_locks_it_when_it_is_skipped(client: Client) -> None:
+    server = SimServer(client.cluster)
+    session, other = server.connect(), server.connect()
+    lock = "SELECT 1 FROM orders WHERE id = 2 FOR UPDATE NOWAIT"
+    session.run("INSERT INTO notes VALUES (50, 1)")
+    assert session.run("BEGIN", "INSERT INTO notes VALUES (50, 2) ON CONFLICT DO NOTHING") == ["BEGIN", "INSERT 0 0"]
+    assert "55P03" not in other.run("BEGIN", lock)
+    assert session.run("INSERT INTO notes VALUES (50, 2)", "ROLLBACK") == ["23505", "ROLLBACK"]
+    session.send("INSERT INTO notes VALUES (51, 2)")
+    client.cluster.run(30 * MS)
+    assert not session.has_answered
+    other.run("ROLLBACK")
+    assert session.answers() + session.run("DELETE FROM notes WHERE id >= 50") == ["INSERT 0 1", "DELETE 2"]
+
+
+@pytest.mark.parametrize("nodes", [(1, 3), (3, 1)])
+def test_first_writes_get_a_lock_in_the_order_of_their_arrival(client: Client, nodes: tuple[int, int]) -> None:
+    cluster = client.cluster
+    holder, first, second = [SimServer(cluster, node).connect() for node in (2, *nodes)]
+    for session in (second, first, holder):
+        session.run("BEGIN", RENAME(1), "ROLLBACK", "BEGIN")
+    holder.run(RENAME(1))
+    with cluster.without_ticks():
+        for session in (first, second):
+            session.send(RENAME(1))
+            cluster.run(4 * MS)
+        holder.run("ROLLBACK")
+        cluster.run(4 * MS)
+        assert (first.has_answered, second.has_answered) == (True, False)
+    assert first.answers() + first.run("ROLLBACK") == ["UPDATE 1", "ROLLBACK"]
+    assert second.answers() + second.run("ROLLBACK") == ["UPDATE 1", "ROLLBACK"]
+
+
 def test_a_check_that_travels_with_its_write_ignores_the_snapshot(client: Client) -> None:
     server = SimServer(client.cluster)
     session, other = server.connect(), server.connect()

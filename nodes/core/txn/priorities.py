@@ -32,7 +32,7 @@ _PROVISIONAL = 0x80  # the top bit, which is clear in every oracle timestamp
 
 
 def provisional_priority(txn: bytes) -> bytes:
-    """Returns the initial priority of a one-shot request with this id."""
+    """Returns the priority with which the transaction with this id begins, until it has a timestamp."""
     priority = ids.priority_of(txn)
     return bytes((priority[0] | _PROVISIONAL,)) + priority[1:]
 

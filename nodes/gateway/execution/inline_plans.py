@@ -146,7 +146,8 @@ async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
             parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
             # The generator yields {} when it is finished, and `try_inline` returns None if it fails.
             while parts:
-                if run.checks and reads.log is None:  # only writes follow, whose answers it does not need
+                # Only writes follow, whose answers it does not need. But a skipped row must not lock its parent.
+                if run.checks and reads.log is None and not run.gathered.plan.resolves_conflicts:
                     run.checks = await reads.write_and_check(parts, run.checks)
                     parts = try_inline(0, partial(rounds.send, {}))
                     continue

@@ -112,7 +112,8 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         await attempts.fetch_timestamp(deadline)
         commit_group = attempts.choose_coordinator()
         txn = attempts.new_txn_id(commit_group, user)
-        priority = priority or priorities.timestamp_priority(attempts.newest_ts, txn)
+        if not priority or not priorities.has_timestamp(priority):
+            priority = priorities.timestamp_priority(attempts.newest_ts, priority or txn)
         outcome = await attempt_in_steps(
             gateway, txn, priority, commit_group, None, deadline, work, partial(_validate, attempts, txn)
         )

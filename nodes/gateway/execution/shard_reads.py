@@ -326,11 +326,11 @@ class ShardReads:
         """Runs a step of writes, and returns those of their `checks` that the caller must still run or defer.
 
         The parents of a few new children are read in the same round, after the writes of each shard. If they all exist,
-        they are locked, and these checks are done.
+        they are locked, and these checks are done. It waits for none of them, because a duplicate must fail at once.
         """
         writer = self.access.writer if self.log is None else None
         early = [] if writer is None else [check for check in checks if _may_travel(check, writer)]
-        lookups = await self._single_reads(early)
+        lookups = await self._single_reads(list(map(_skipping_locked, early)))
         if writer is None or not lookups:
             await self.run(step)
             return list(checks)
@@ -538,6 +538,11 @@ class ShardReads:
 def _is_proved(check: ConstraintCheck, fetched: Fetched) -> bool:
     """Returns whether the event loop can tell from the rows of its single read that the check holds."""
     return bool(try_inline(fetched.size, partial(check.holds_with, fetched.packed)))
+
+
+def _skipping_locked(check: ConstraintCheck) -> ConstraintCheck:
+    context = msgspec.structs.replace(check.context, wait=WaitPolicy.SKIP_LOCKED)
+    return msgspec.structs.replace(check, context=context)
 
 
 def _may_travel(check: ConstraintCheck, writer: LockingAccess) -> bool:

@@ -118,9 +118,15 @@ class TxnSession:
             self._sender.timestamp(self._on_timestamp)
 
     def _on_timestamp(self, ts: int) -> None:
-        """The shards learn the priority from their next step, or else at the next tick."""
+        """A shard that has not answered gets the priority at once, because the step may stand in a queue. The others
+        learn it from their next step, or else at the next tick.
+        """
         self.priority = timestamp_priority(ts, self.priority)
-        self._outdated_shards = list(self.shards)
+        for shard, state in self.shards.items():
+            if state.response is None:
+                self._sender.to_leader(shard, UpdatePriority(self.txn, self.priority))
+            else:
+                self._outdated_shards.append(shard)
         self._on_answered()
 
     # -- steps

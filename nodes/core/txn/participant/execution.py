@@ -302,7 +302,7 @@ class Participant:
                 holder.deferred_wounders.append(waiter.txn)
 
     def raise_priority(self, active: ActiveTxn, priority: bytes) -> None:
-        """Makes a one-shot request older, because its gateway has given it a timestamp (priorities.py)."""
+        """Makes a transaction older, because its gateway has given it a timestamp (priorities.py)."""
         active.priority = priority
         self._granted.extend(self.locks.raise_priority(active.txn, priority))
         if self.locks.is_waiting(active.txn):
