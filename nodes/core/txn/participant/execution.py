@@ -53,6 +53,7 @@ from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.steps import StepRunner
 from nodes.core.txn.priorities import has_timestamp
 from nodes.sql.fragments import ALL_APPLICATIONS
+from nodes.sql.gather import indexes
 from txstore.errors import ErrorInfo
 from txstore.protocol import applications, ids
 
@@ -69,6 +70,16 @@ ABORTABLE = (
     ActiveState.IDLE,
     ActiveState.SPILLING,
 )
+
+
+def _pointer_locks(state: ShardState, record: PrepareTxn) -> dict[Resource, Mode]:
+    """Returns the `pointer_lock` of each new index entry that needs one. The records of 0.4.0 and 0.5.0 lack these."""
+    locks: dict[Resource, Mode] = {}
+    for image in record.images:
+        index = state.engine.table(image.table)
+        if index is not None and index.is_searched_by_pointer and image.row is not None:
+            locks[index.id, indexes.pointer_lock(index, indexes.row_key(index, image.row))] = Mode.IX
+    return locks
 
 
 class Participant:
@@ -95,7 +106,8 @@ class Participant:
         self._responses: dict[bytes, Refused | Finished] = {}
         self.row_locker = RowLocker(state, self.locks)
         for txn, record in state.prepared.items():
-            self.locks.rebuild(txn, record.priority, [((table, key), mode) for table, key, mode in record.locks])
+            held = _pointer_locks(state, record) | {(table, key): mode for table, key, mode in record.locks}
+            self.locks.rebuild(txn, record.priority, held.items())
             self.max_seen_ts = max(self.max_seen_ts, record.min_commit_ts)
         self.spiller = Spiller(state, host, self.locks, self.release)
         self.runner = StatementRunner(self)
