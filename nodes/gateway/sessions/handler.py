@@ -231,11 +231,9 @@ class ProtocolHandler:
                     raise NotSupported("EXPLAIN (GENERIC_PLAN) without values: put values in place of the parameters")
                 raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
             is_last = index == len(parsed) - 1
-            # A write must not commit before its rows are sent, if sending them can fail.
-            is_autocommit = is_last and not (command.kind == CommandKind.WRITE and self._may_fail_encoding(command))
-            rows = await utility.execute(
-                session, Portal(PreparedStatement(command, []), [], is_autocommit=is_autocommit)
-            )
+            portal = Portal(PreparedStatement(command, []), [])
+            portal.is_autocommit = is_last and not portal.must_send_before_commit(session.settings.encoding)
+            rows = await utility.execute(session, portal)
             row_count = await self._send_rows(rows)
             if not is_last:
                 await session.retries.yield_control()
@@ -258,11 +256,8 @@ class ProtocolHandler:
         if kinds == {CommandKind.DDL}:
             return has_key and not any(command.is_concurrent for command in parsed)
         is_suited = kinds == {CommandKind.WRITE} or (has_key and CommandKind.WRITE in kinds)
-        return is_suited and not any(map(self._may_fail_encoding, parsed))
-
-    def _may_fail_encoding(self, command: SqlCommand) -> bool:
-        """Returns whether the client's encoding can make the command fail after it has run."""
-        return command.returns_rows and not self._session.settings.encoding.is_unicode
+        may_fail_encoding = not self._session.settings.encoding.is_unicode and any(each.returns_rows for each in parsed)
+        return is_suited and not may_fail_encoding
 
     async def _send_rows(self, rows: ResultSet, codes: list[int] | None = None, max_rows: int = 0) -> int:
         """Sends up to `max_rows` rows, or all if that is 0, and returns their number.
@@ -492,9 +487,7 @@ class ProtocolHandler:
 
     async def _start(self, portal: Portal, command: SqlCommand, max_rows: int) -> None:
         """Runs a portal's statement, in autocommit if Sync comes next."""
-        # A write must not commit before its rows are sent, if sending them can fail.
-        may_not_fit = max_rows > 0 or portal.may_fail_after_running or self._may_fail_encoding(command)
-        may_fail = command.kind == CommandKind.WRITE and command.returns_rows and may_not_fit
+        may_fail = portal.must_send_before_commit(self._session.settings.encoding, max_rows)
         portal.is_autocommit = (
             _may_look_ahead(portal) and not may_fail and await self._session.retries.source.is_sync_next()
         )

@@ -13,9 +13,11 @@ from nodes.gateway.sessions.store.result_sets import CELL_BYTES, ResultSet
 from nodes.gateway.sessions.store.unfetched import UnfetchedRows
 from nodes.pgwire import types
 from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.encodings import Encoding
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from nodes.sql.plan import BoundStatement
+from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 
 
@@ -108,14 +110,17 @@ class Portal:
         bind_bytes = sum([CELL_BYTES + len(param or "") for param in self.params]) + 40 * len(self.formats)
         return self.statement.size + bind_bytes + (0 if self.rows is None else self.rows.size)
 
-    @property
-    def may_fail_after_running(self) -> bool:
-        """Returns whether sending the rows can fail after the statement has run.
+    def must_send_before_commit(self, encoding: Encoding, max_rows: int = 0) -> bool:
+        """Returns whether it is a write whose rows may fail to be sent, so that it must not commit before.
 
-        The columns may differ from those that were described, or not fit the number of formats, or have no binary
-        format.
+        They may not fit the client's encoding or `max_rows`. Their columns may differ from those that were described,
+        or not fit the number of formats, or have no binary format.
         """
-        return self.statement.is_described or len(self.formats) > 1 or any(self.formats)
+        command = self.statement.query
+        if command.kind != CommandKind.WRITE or not command.returns_rows:
+            return False
+        may_not_fit = self.statement.is_described or len(self.formats) > 1 or any(self.formats)
+        return may_not_fit or max_rows > 0 or not encoding.is_unicode
 
 
 def formats_for(codes: list[int], count: int) -> list[int]:

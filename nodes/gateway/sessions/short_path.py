@@ -171,8 +171,7 @@ class ShortPath:
             return False
         if command.kind == CommandKind.READ:
             return is_read
-        # A write must not commit before its rows are sent, if sending them can fail.
-        return not (session.transactions.is_read_only or (command.returns_rows and portal.may_fail_after_running))
+        return not (session.transactions.is_read_only or portal.must_send_before_commit(session.settings.encoding))
 
     def accept(self, portal: Portal) -> bool:
         """Takes the messages of a planned portal, and answers its Bind. Returns whether there is one."""
