@@ -3,7 +3,7 @@
 Elsewhere that is a schema change, which the transaction replays (replay.py). But a trigger's statement cannot be
 replayed in parts. So PostgreSQL refreshes the view within the run (`txstore_refresh` in setup/40-routines.sql), and the
 difference is written like that of any table. The statement locks the whole view and all that its query reads, so that
-two refreshes cannot mix their rows. A truncated table counts as a refreshed view (`txstore_truncate`).
+two refreshes cannot mix their rows. A truncated table is rewritten in the same way (`txstore_truncate`).
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ def refuse_unauthorized_refresh(database: EmbeddedDatabase, roles: set[int], del
 def compare_refreshed(
     database: EmbeddedDatabase, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, seed: bytes
 ) -> Deltas:
-    """Returns the changes of a refreshed view and its indexes. It matches rows by their values, because a refresh gives
-    them new ctids. `seed` begins the hidden keys of new rows.
+    """Returns the changes of a rewritten table and its indexes. It matches rows by their values, because they
+    have new ctids. `seed` begins the hidden keys of new rows.
     """
-    view = stored.table
+    table = stored.table
     places: dict[tuple[bytes | None, ...], list[bytes | None]] = {}
-    width = len(view.visible)  # the keys of indexes follow
+    width = len(table.visible)  # the keys of indexes follow
     for ctid, *values in cells(before):
         places.setdefault(tuple(values[:width]), []).append(ctid)
     kept_before = set[bytes | None]()
@@ -51,12 +51,12 @@ def compare_refreshed(
         if equal := places.get(tuple(values[:width])):
             kept_before.add(equal.pop())
             kept_after.add(ctid)
-    removed = loader.parse_rows(before, view, stored.indexes, kept_before)
-    added = loader.parse_rows(after, view, stored.indexes, kept_after)
+    removed = loader.parse_rows(before, table, stored.indexes, kept_before)
+    added = loader.parse_rows(after, table, stored.indexes, kept_after)
     entries = database.entries
-    loader.refuse_new_names(entries, view, [new.row for new in added], loader.named_in(entries, view, gathered))
-    loader.refuse_unreadable(database.connection, view)
-    if view.has_hidden_key:
-        loader.restore_hidden_keys(view, removed, gathered)
-        loader.assign_hidden_keys(view, added, seed)
+    loader.refuse_new_names(entries, table, [new.row for new in added], loader.named_in(entries, table, gathered))
+    loader.refuse_unreadable(database.connection, table)
+    if table.has_hidden_key:
+        loader.restore_hidden_keys(table, removed, gathered)
+        loader.assign_hidden_keys(table, added, seed)
     return as_changes(stored, removed, added)
