@@ -59,6 +59,13 @@ def test_the_search_for_a_union_ends_in_deeply_nested_ors(tables):
     assert_agrees(tables, f"SELECT id FROM t WHERE {nested(2_000, 1)}")
 
 
+@pytest.mark.long
+def test_the_limit_on_nesting_is_named(tables):
+    with pytest.raises(TooLarge, match="nested too deeply: write it with fewer levels") as raised:
+        tables.ours.execute(f"SELECT id FROM t WHERE a = {'(SELECT ' * 1_000}1{')' * 1_000}")
+    assert raised.value.info.sqlstate == "54001"
+
+
 @pytest.mark.parametrize("count", [1_100, long(11_000)])
 @pytest.mark.parametrize("kind", conditions(0))
 def test_a_query_may_have_thousands_of_conditions(tables, kind, count):
