@@ -537,6 +537,7 @@ def test_the_examples_of_the_page_work(
     run_python_examples(DOCS / "how-to/loading.md")["cluster"].close()
 
 
+@pytest.mark.long
 def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_path: Path) -> None:
     name = table(client, PEOPLE)
     file = tmp_path / "people.csv"

@@ -36,6 +36,7 @@ def location(server, monkeypatch):
     return s3.new_bucket()
 
 
+@pytest.mark.long
 def test_a_versioned_bucket_keeps_no_expired_files_but_those_that_others_delete(client, location, monkeypatch):
     bucket = boto3.Session().resource("s3").Bucket(location.split("/")[2])
     bucket.Versioning().enable()

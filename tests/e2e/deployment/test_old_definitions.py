@@ -122,6 +122,7 @@ def test_a_restore_converts_them(tmp_path: Path, version: str) -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.long
 def test_a_restore_keeps_all_rows_and_names_what_it_leaves_out(
     tmp_path: Path, version: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -82,6 +82,7 @@ def test_a_folder_of_the_user_is_not_replaced(environment, packages):
     assert (environment / "postgres/data").exists()
 
 
+@pytest.mark.long
 def test_after_a_kill_two_commands_at_once_install_it_offline(environment, packages):
     killed = start(environment, packages)
     eventually(lambda: list(environment.glob("postgres*/cache")) or killed.poll() is not None)

@@ -145,6 +145,7 @@ def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir, settings) ->
         rpc.call(valid.agent, tls, "/report", valid.secret, "web", reports.HostReport, TIMEOUT_S)
 
 
+@pytest.mark.long
 def test_idle_connections_from_one_address_do_not_block_the_agent(first: Up) -> None:
     host = first.data_dir.require_host()
     ca = first.data_dir.ca_file.read_text()

@@ -316,7 +316,8 @@ def test_an_ordinary_mover_copies_views_and_its_privileges_may_be_revoked_in_the
 # -- verify
 
 
-@pytest.mark.parametrize("binaries", [BINARIES_15, pytest.param(BINARIES, marks=pytest.mark.long)], ids=["15", "18"])
+@pytest.mark.long
+@pytest.mark.parametrize("binaries", [BINARIES_15, BINARIES], ids=["15", "18"])
 def test_verify_names_each_difference_of_the_schemas_and_no_other(
     binaries: Path, tmp_path: Path, cluster: LocalCluster
 ) -> None:

@@ -135,6 +135,7 @@ def test_the_grants_of_a_move_are_logged_with_its_operator(move: Move) -> None:
     assert {(entry["by"], entry["via"]) for entry in grants} == {(getpass.getuser(), "command")}
 
 
+@pytest.mark.long
 def test_all_orders_work_without_a_mover(move: Move) -> None:
     stop(move.follow())
     move.source.execute(ADD_NOTE)

@@ -322,6 +322,7 @@ def test_a_statement_gets_no_rights_of_the_mover_and_a_stranger_no_privilege(mov
         assert "DIFFERENT" not in moved.move.run("verify")
 
 
+@pytest.mark.long
 def test_a_grant_reaches_a_later_role_of_the_same_name_only_once_it_is_mapped(moved: Moved) -> None:
     grant = "GRANT SELECT ON trial.book TO auditor"
     may_read = "SELECT has_table_privilege('auditor', 'trial.book', 'SELECT')"

@@ -9,6 +9,7 @@ import psycopg
 import pytest
 
 from tests.support.sql_server import PASSWORD
+from tests.support.tiers import long
 
 # `is_known` brings the secret's row into a run that has not looked for its embargo yet.
 SCHEMA = r"""
@@ -135,7 +136,7 @@ def test_a_block_gets_no_value_that_a_row_or_a_constraint_withholds(server, owne
     ("level", "use"),
     [
         ("SERIALIZABLE", "PERFORM FROM marks WHERE id = p + 1000"),
-        ("READ COMMITTED", "INSERT INTO marks VALUES (p + 1000)"),
+        long("READ COMMITTED", "INSERT INTO marks VALUES (p + 1000)"),
     ],
 )
 def test_a_plain_call_locks_no_key_in_a_branch_that_it_does_not_take(server, owner, prober, condition, level, use):
@@ -262,7 +263,7 @@ def owner(server, prober):
         yield connection
 
 
-@pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
+@pytest.mark.parametrize("level", ["READ COMMITTED", long("SERIALIZABLE")])
 @pytest.mark.parametrize(
     "body",
     [

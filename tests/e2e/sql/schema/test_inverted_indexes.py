@@ -56,6 +56,7 @@ def test_an_undo_brings_back_the_tokens(notes: Cluster) -> None:
     assert [found(notes, number) for number in (101, 102, 103)] == [[101], [102], [103]]
 
 
+@pytest.mark.long
 def test_a_restore_and_a_copy_of_the_table_have_the_tokens(notes: Cluster, tmp_path: Path) -> None:
     # A backup has the entries of this index, because a restore runs no function of a user.
     notes.execute("CREATE FUNCTION twice(n int) RETURNS int[] IMMUTABLE RETURN ARRAY[n, -n]")

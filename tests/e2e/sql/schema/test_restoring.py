@@ -201,7 +201,8 @@ def test_nobody_finds_a_table_until_it_is_whole(server, admin, client, keeper, t
     assert keeper.execute("TABLE orders").rowcount == keeper.execute("TABLE audit").rowcount == 3
 
 
-@pytest.mark.parametrize("table", ["orders", long("")], ids=["table", "database"])
+@pytest.mark.long
+@pytest.mark.parametrize("table", ["orders", ""], ids=["table", "database"])
 def test_a_killed_restore_leaves_nothing_and_can_be_repeated(server, admin, client, keeper, tmp_path, table):
     before = dumped(server, "shop")
     archive = back_up(client, tmp_path)
