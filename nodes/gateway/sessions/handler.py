@@ -256,8 +256,8 @@ class ProtocolHandler:
         if kinds == {CommandKind.DDL}:
             return has_key and not any(command.is_concurrent for command in parsed)
         is_suited = kinds == {CommandKind.WRITE} or (has_key and CommandKind.WRITE in kinds)
-        may_fail_encoding = not self._session.settings.encoding.is_unicode and any(each.returns_rows for each in parsed)
-        return is_suited and not may_fail_encoding
+        can_encode_all = self._session.settings.encoding.is_unicode
+        return is_suited and (can_encode_all or not any(command.returns_rows for command in parsed))
 
     async def _send_rows(self, rows: ResultSet, codes: list[int] | None = None, max_rows: int = 0) -> int:
         """Sends up to `max_rows` rows, or all if that is 0, and returns their number.
