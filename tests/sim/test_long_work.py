@@ -123,9 +123,13 @@ def test_reading_one_shard_keeps_the_snapshot_on_all_even_if_its_gateway_and_a_l
             store.run(1)
             store.execute(f"SELECT a FROM t WHERE id = {store.first}", ts, leader)
     assert counted["follower read"]
+    last_valid = store.cluster.timeline.now + (SHORT_RETENTION.history_kept_ms - 100) * MS
     store.cluster.run(300 * MS)
     store.cluster.crash(leader, power=False)
-    store.run(1, other)
+    store.execute("UPDATE traffic SET a = a + 1", node=other)
+    remaining = last_valid - store.cluster.timeline.now
+    assert remaining > SHORT_RETENTION.watermark_every_ms * MS, "the new leader has time to move its watermarks"
+    store.cluster.run(remaining)
     assert store.execute(SUM, ts, other).results[0].rows == [[210]]
     store.run(4, other)
     assert all(store.watermarks(shard).horizon > ts for shard in ("s0", "s1", "s2"))
