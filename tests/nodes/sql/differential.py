@@ -39,9 +39,13 @@ _BUDGETS = (
     "nodes.gateway.execution.statements:TIME_BUDGET_MS",
 )
 _SIZES = ("MAX_PARAMETERS", "MAX_COMPUTED", "MAX_MERGED_BYTES")
+# Copies are built in the background, so with them the path of a medium read would depend on the machine's speed.
+_ONLY_LARGE_READS_CACHED = "nodes.gateway.execution.table_cache:SCANNED_PER_GATHERED=1"
 PATHS = {
-    "event loop": [f"{budget}={TIMEOUT_MS}" for budget in _BUDGETS],  # only large work goes to a worker
+    # Only large work goes to a worker.
+    "event loop": [_ONLY_LARGE_READS_CACHED, *(f"{budget}={TIMEOUT_MS}" for budget in _BUDGETS)],
     "workers": [
+        _ONLY_LARGE_READS_CACHED,
         "nodes.core.limits:MAX_INLINE_FRAGMENTS=-1",
         *(f"nodes.gateway.execution.statements:{size}=-1" for size in _SIZES),
     ],
