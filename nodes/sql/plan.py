@@ -277,6 +277,7 @@ class Scan(msgspec.Struct, array_like=True):
     first_matches: FirstMatches | None = None
     joined_ranges: list[JoinedRange] = []
     recursion: Recursion | None = None
+    is_narrowed: bool = False  # some constants of `equal` follow from a join, and not from its own filter
 
     @property
     def sources(self) -> list[tuple[int, int]]:
@@ -515,6 +516,12 @@ class GatherPlan(msgspec.Struct, array_like=True):
         """Returns the names of the tables that it may write, and of the sequences that it may advance or set."""
         tables = [self.tables[position].table.name for position in self.written]
         return tables + [sequence.name for sequence, count in self.sequences if count]
+
+    @property
+    def limited_scans(self) -> list[int]:
+        """Returns the numbers of the scans of which a LIMIT or a page needs only a part."""
+        firsts = [first.scan for first in (self.top_n, self.stream) if first is not None]
+        return firsts if self.paged_scan < 0 else [*firsts, self.paged_scan]
 
     @property
     def skip_locked_scans(self) -> list[Scan]:

@@ -36,6 +36,7 @@ from nodes.core.limits import is_overflow
 from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import extended_raw
 from nodes.gateway.execution.expected_rows import read_expected
+from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
 from nodes.gateway.execution.postgres_runs import PostgresRuns
 from nodes.gateway.execution.row_marks import lock_chosen
 from nodes.gateway.execution.row_set import MAX_IN_MEMORY_BYTES, GatheredRows
@@ -101,6 +102,7 @@ class CodeRunner:
         self._marks = execution.marks
         self._rows = GatheredRows(execution, may_use_files=True)
         self._reader = ScanReader(execution)
+        self._foreign = ForeignRows(execution, self._reader, self._rows)
         self._runs = PostgresRuns(execution, self._rows, self._bound.is_explained)
         self._bound.outcome.discovered = self._gathered
         self._writer = writer = execution.reads.access.writer
@@ -284,6 +286,7 @@ class CodeRunner:
             self._gathered.unused = {**(self._gathered.unused or {}), **ranges.blocks()}
             self._execution.ranges = None
         self._adopt(run.plan)
+        self._foreign.add_scans()
         self._clock_readings = run.result.clock_readings
         self._runs.keep_for_restart(self._clock_readings[: run.readings_before_tables])
         self._scan_count += len(run.plan.scans)
@@ -321,6 +324,8 @@ class CodeRunner:
         if outcome.error is not None and is_overflow(outcome.error) and not self._is_external:
             self._is_external = True
             return True
+        if (may_be_false(outcome.error) or run.has_caught_error) and await self._doubt_error(run):
+            return True
         if run.writes and not self._bound.is_explained:
             self._refuse_closed_database()
         notifies = any(effect.kind == EffectKind.NOTIFY for effect in outcome.effects)
@@ -332,6 +337,15 @@ class CodeRunner:
             ranges = await self._execution.sequence_ranges()
             is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(outcome.seq_states)
         return is_extended or run.lacks_changes
+
+    async def _doubt_error(self, run: CodeResult) -> bool:
+        """Returns whether another run may avoid the error that this one has raised or caught, and prepares it."""
+        hides_keys = run.may_have_secret_keys or self._discovery.is_guarded
+        await self._add_rows(await self._foreign.partner_reads(set(self._unlocked), hides_keys))
+        may_differ = self._foreign.use_indexes(run.result.error, self._runs.work) or self._has_new_rows
+        if may_differ:
+            self._forget_lock_errors()
+        return may_differ
 
     def _follow_search(self, run: CodeResult) -> bool:
         """Notes what the run has scanned, and in which tables it locks rows, as with FOR UPDATE.

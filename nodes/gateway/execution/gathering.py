@@ -15,6 +15,7 @@ from __future__ import annotations
 import msgspec
 
 from nodes.core.limits import is_overflow
+from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
 from nodes.gateway.execution.postgres_runs import WHOLE, Part, PostgresRuns
 from nodes.gateway.execution.result_pages import ResultPage
 from nodes.gateway.execution.row_marks import lock_chosen
@@ -36,7 +37,6 @@ from txstore.protocol.effects import compacted
 
 PAGE_ROWS = 500  # on each shard, for a write that runs page by page
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
-DATA_EXCEPTION = "22"  # a class of SQLSTATEs
 
 _split_rows = msgspec.json.Decoder(list[msgspec.Raw]).decode  # splits packed rows without decoding their values
 
@@ -224,6 +224,7 @@ class _Evaluation:
         self._rows = rows
         self._scans = scans
         self._needed = 0  # the rows that SKIP LOCKED must lock to fill its LIMIT
+        self._foreign: ForeignRows | None = None  # after an error
         for number, fetched in scans.items():
             rows.add(execution.plan.scans[number].table, fetched.packed)
         runs.work.scanned = [len(table_rows) for table_rows in rows.in_memory]
@@ -270,11 +271,24 @@ class _Evaluation:
         if not needs_another:
             if outcome.locked or outcome.locked_files:
                 await self._lock_chosen(outcome)
-            needs_another = await self._reader.add_dependent_rows(outcome, self._rows)
-        if not needs_another and outcome.error is not None and outcome.error.sqlstate.startswith(DATA_EXCEPTION):
-            needs_another = await self._reader.add_partners(self._scans, self._rows)
+            needs_another = await self._reader.add_missing(outcome.dependent_reads, outcome.needed_tables, self._rows)
+        if not needs_another and may_be_false(outcome.error):
+            needs_another = await self._doubt_error(outcome)
         self._runs.note_files(outcome, is_last=not needs_another)
         return await self._task() if needs_another else None
+
+    async def _doubt_error(self, outcome: GatherResult) -> bool:
+        """Returns whether another run may avoid the error of this one, and prepares it."""
+        plan = self._execution.plan
+        if self._foreign is None:
+            self._foreign = ForeignRows(self._execution, self._reader, self._rows)
+            self._foreign.add_scans()
+        # Further rows of these tables would count as part of the LIMIT or of the page.
+        closed = {plan.scans[number].table for number in plan.limited_scans}
+        if plan.top_n is not None and self._execution.gathered.page is None and self._truncated_table() < 0:
+            closed.discard(plan.scans[plan.top_n.scan].table)
+        has_added = await self._reader.add_missing(await self._foreign.partner_reads(closed), set(), self._rows)
+        return self._foreign.use_indexes(outcome.error, self._runs.work) or has_added
 
     def _truncated_table(self) -> int:
         """Returns the table of which a LIMIT has left out rows, or -1."""

@@ -26,7 +26,7 @@ from nodes.sql.gather import scan_order
 from nodes.sql.gather.ordered_ranges import FirstRows, Window
 from nodes.sql.gather.planner import searches_index
 from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
-from nodes.sql.gather.steps import CountOwnResults, EstimateScans, NewRows, PlanRead, TakeTopN
+from nodes.sql.gather.steps import CountOwnResults, EstimateScans, PlanRead, TakeTopN
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan, TopN
 from txstore.errors import TooLarge
@@ -260,19 +260,20 @@ class ScanReader:
 
     # -- after a run
 
-    async def add_dependent_rows(self, outcome: GatherResult, rows: GatheredRows) -> bool:
-        """Reads the other rows that a run's changes concern, as in a conflict or a cascade, and adds them to `rows`.
+    async def add_missing(self, reads: list[ReadPlan], needed_tables: set[int], rows: GatheredRows) -> bool:
+        """Adds what a run has lacked to `rows`: the rows of the `reads`, and all of the tables with the ids in
+        `needed_tables`.
 
         Returns whether any is new, so that PostgreSQL must run the statement again. If `rows` may use files, it reads
         a whole table into these when too many of its rows are concerned.
         """
         if not rows.directory:
-            return await self._add(outcome.dependent_reads, rows)
+            return await self._add(reads, rows)
         execution = self._execution
         has_more = False
         for table, stored in enumerate(execution.plan.tables):
-            plans = [read_plan for read_plan in outcome.dependent_reads if read_plan.table.id == stored.table.id]
-            is_needed = stored.table.id in outcome.needed_tables
+            plans = [read_plan for read_plan in reads if read_plan.table.id == stored.table.id]
+            is_needed = stored.table.id in needed_tables
             if not (plans or is_needed):
                 continue
             if table in rows.whole:
@@ -284,31 +285,6 @@ class ScanReader:
             else:
                 has_more = has_more or has_added
         return has_more
-
-    async def add_partners(self, by_scan: dict[int, Fetched], rows: GatheredRows) -> bool:
-        """Adds the join partners of the rows that only another scan of their table needs. Returns whether any is new.
-
-        PostgreSQL sees these rows in each scan. They are not part of the result, but without their partners they could
-        cause a division by zero, for instance. A table that is scanned twice gets no rows, which would need partners
-        in turn.
-        """
-        plan = self._execution.plan
-        tables = [plan.scans[number].table for number in by_scan]
-        if len(set(tables)) == len(tables) or plan.skip_locked_scans or rows.directory:
-            return False
-        limited = [plan.paged_scan, *[first.scan for first in (plan.top_n, plan.stream) if first is not None]]
-        has_added = False
-        for number in by_scan:  # in the order in which they were read
-            scan = plan.scans[number]
-            if scan.sources and tables.count(scan.table) == 1 and number not in limited:
-                read = self.locate(number, by_scan)
-                for source, (table, _) in read.sources.items():
-                    read.sources[source] = table, list(rows.in_memory[plan.scans[source].table])
-                packed = (await self.read_alone(read)).packed
-                if await self._reads.compute(NewRows(read.stored.table, list(rows.in_memory[scan.table]), packed)):
-                    rows.add(scan.table, packed)
-                    has_added = True
-        return has_added
 
     async def _add(self, plans: list[ReadPlan], rows: GatheredRows) -> bool:
         """Adds the rows of the read plans to those in memory. Returns whether any is new."""

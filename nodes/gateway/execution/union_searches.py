@@ -38,7 +38,7 @@ async def with_unions(reads: ShardReads, context: ReadContext, gathered: GatherS
         )
         if results is not None:
             equal = await reads.compute(UniteKeys(table, results))
-            scans[number] = replace(scans[number], equal=scans[number].equal + equal)
+            scans[number] = replace(scans[number], equal=scans[number].equal + equal, is_narrowed=True)
             narrowed = replace(_without_operators(plan), scans=scans)
     return narrowed
 

@@ -47,8 +47,8 @@ _RUN_DDL = "pg_catalog.txstore_run_ddl"
 _IMPLICIT_VARIABLES = ("found", "sqlstate", "sqlerrm")
 _ADAPTED = "pg_catalog.txstore_adapted"
 _RUN_COMMAND = "pg_catalog.txstore_run_command"
-_PASS_ON_STOP = "IF pg_catalog.txstore_is_stop(SQLERRM) THEN RAISE; END IF;"
-_CATCHING_STOPS = {"others", "object_not_in_prerequisite_state", "'55000'"}
+HANDLER_CALL = "txstore_is_stop"  # each exception handler begins with it
+_PASS_ON_STOP = f"IF pg_catalog.{HANDLER_CALL}(SQLERRM) THEN RAISE; END IF;"
 _BEFORE_BLOCKS = (";", ">", "declare", "begin", "then", "else", "loop")
 _TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
 _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
@@ -316,7 +316,7 @@ def _refresh_call(body: str, tokens: list[Token]) -> str:
 
 
 def _passing_on_stops(body: str) -> str:
-    """Lets each exception handler that may catch the error of a closed table raise it again."""
+    """Lets each exception handler show that it runs, and raise the error of a closed table again."""
     tokens = tokenize(body) if "exception" in body.lower() else []
     words = [";", *[token.text for token in tokens], ";"]
     edits = []
@@ -334,7 +334,7 @@ def _passing_on_stops(body: str) -> str:
             enclosing[-1] = word
         elif word == "when" and before in ("exception", ";", "then") and enclosing[-1:] == ["exception"]:
             conditions = list(takewhile(lambda later: later != "then", words[at:-2]))
-            if _CATCHING_STOPS.intersection(conditions):
+            if "then" in words[at:-2]:
                 then = tokens[at + len(conditions) - 1]
                 edits.append((then, f"{body[then.start : then.end]}{_EDGE} {_PASS_ON_STOP}{_EDGE}"))
     return text.StatementText(body, TextKind.QUERY).edited(edits).sql

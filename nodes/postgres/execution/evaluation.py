@@ -162,6 +162,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     random_key: bytes = b""  # is secret, and makes the random values of all runs
     clock_readings: list[int] = []  # of an earlier run; this one gets them again
     plan_id: int = 0  # is the same for a worker's tasks with the same plan, unless it is 0 (workers/kept_plans.py)
+    avoids_full_scans: bool = False  # see nodes/gateway/execution/foreign_rows.py
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         plan = self.gathered.plan
@@ -198,8 +199,7 @@ class Evaluation:
         self._replaces_time_input = self._plan.time_input != TimeInput.NONE
         self._results = ResultWriter(database, work)
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
-        self._may_pipeline = may_pipeline
-        self._avoids_full_scans = False
+        self._may_pipeline = may_pipeline and not work.avoids_full_scans
         self._enter: tuple[Command, ...] | None = None  # as in `PreparedPlan`; is None if this run uses scripts
         self._is_repeated = False  # this worker has run the plan before
         self._statement: Command | None = None  # the client's, if it was sent with the rows
@@ -217,10 +217,6 @@ class Evaluation:
         or a StoreError if the statement cannot even begin.
         """
         outcome = self._run_once()
-        if self._may_be_false_error(outcome):
-            self._may_pipeline = False
-            self._avoids_full_scans = True
-            outcome = self._run_once()
         has_invalid_time = outcome.error is not None and outcome.error.sqlstate in time_input.INVALID_TIME_STATES
         if not has_invalid_time or self._plan.runs_code or self._plan.time_input in (TimeInput.NONE, TimeInput.STRICT):
             return outcome
@@ -230,16 +226,6 @@ class Evaluation:
             return outcome
         self._replaces_time_input = False
         return self._run_once()
-
-    def _may_be_false_error(self, outcome: GatherResult) -> bool:
-        """Returns whether a cast or a division may have failed for a row that only another scan of its table needs.
-
-        PostgreSQL reads a few loaded rows in full, whereas in the whole table an index would have led it past that row.
-        """
-        tables = [scan.table for scan in self._plan.scans]
-        is_data_error = outcome.error is not None and outcome.error.sqlstate.startswith("22")
-        is_repeatable = self._may_pipeline and not outcome.spooled_pages and self._database.connection.is_open
-        return is_data_error and is_repeatable and not self._plan.runs_code and len(set(tables)) < len(tables)
 
     def _has_relative_time(self) -> bool:
         """Returns whether the statement's parameters or its rows have 'now' or the like."""
@@ -735,7 +721,7 @@ class Evaluation:
         script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
         script += [NO_NESTED_LOOPS] if plan.skip_locked_scans else []
-        script += ["SET LOCAL enable_seqscan = off"] if self._avoids_full_scans else []
+        script += ["SET LOCAL enable_seqscan = off"] if self._work.avoids_full_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [stored.table for stored in plan.tables])]
         return "; ".join([*script, enter_sql(self._database, plan.times)])
 

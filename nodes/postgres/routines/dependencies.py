@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.postgres import loader
+from nodes.postgres.catalog.bodies import HANDLER_CALL
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.client.connection import FIRST_USER_ID, Result
@@ -129,6 +130,7 @@ class Dependencies:
         outcome.readings_before_scans = planner.readings_before
         outcome.readings_before_writes = self._recorder.readings_before_writes
         outcome.readings_before_tables = min(readings_before, default=None)
+        outcome.has_caught_error = self._has_called((HANDLER_CALL,))
         outcome.has_unrepeatable_values = self._has_unrepeatable_values()
         outcome.is_complete = assumed == _assumptions(planner.plan, discovery)
         outcome.has_met_closed_table = bool(stops) or has_stopped_at_write
@@ -188,6 +190,11 @@ class Dependencies:
             with self._deferring_refusals():
                 self._refuse_closed_tables([table])
                 self._outcome.table_lock = replace(request, table=without_ddl(table))
+
+    def _has_called(self, names: Container[str]) -> bool:
+        """Returns whether the run has called a built-in function with one of these names."""
+        ids = [id for id in self._recorder.functions if int(id) < FIRST_USER_ID]
+        return any(self._database.names.function(id) in names for id in ids)
 
     def _has_unrepeatable_values(self) -> bool:
         """Returns whether the run has drawn random values that come from no seed of ours."""
@@ -332,7 +339,7 @@ class Dependencies:
             for id in locked_ids
             if (entry := database.entry_of(id)) and entry.kind == EntryKind.SEQUENCE
         ]
-        samples = any(database.names.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
+        samples = self._has_called(SEQUENCE_STATES)
         sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
         used = [
             sequence

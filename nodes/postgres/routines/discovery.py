@@ -119,6 +119,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     refreshes: bool = False  # a trigger has refreshed or truncated a table (refreshing.py)
     lock_timeout_ms: int = 0  # that the code has asked for
     may_catch_lock_errors: bool = False
+    has_caught_error: bool = False  # an exception handler has run
     # These count the readings of the clock before each scan of `plan`, the first written row, and the first table.
     readings_before_scans: list[int] = []
     readings_before_writes: int | None = None

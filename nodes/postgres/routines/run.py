@@ -135,7 +135,7 @@ class CodeRun(Evaluation):
         # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
         # for queries of information_schema, which can then take seconds.
         self._uses_indexes = self._is_large or (reach.may_run_ddl and reach.names_catalogs)
-        self._uses_indexes |= discovery.is_bulk and discovery.needs_details
+        self._uses_indexes |= self._work.avoids_full_scans or (discovery.is_bulk and discovery.needs_details)
         discovery.is_guarded |= reach.has_own_code
         self._guard = withholding.Guard(database, reach.usable, self._with_rows, reach.has_own_code, bool(written))
         database.objects.by_id()  # it must not list what the code creates

@@ -82,7 +82,8 @@ DECLARE stack text; frames text[]; digest text; BEGIN
 END $$;
 
 -- Returns whether an error has stopped the run at a closed table. No exception handler may go on then (catalog/bodies.py).
-CREATE FUNCTION pg_catalog.txstore_is_stop(message text) RETURNS bool STABLE PARALLEL SAFE LANGUAGE sql
+-- The SET clause prevents inlining, so a plan shows that a handler has run.
+CREATE FUNCTION pg_catalog.txstore_is_stop(message text) RETURNS bool STABLE PARALLEL SAFE LANGUAGE sql SET debug_print_plan = off
     RETURN message = ANY(nullif(txstore_real_current_setting('txstore.stops', true), '')::text[]);
 
 -- Takes the lookups of each table by its id, and gives it a sentinel. It closes a table that has null instead, so that

@@ -44,6 +44,7 @@ def add_implied_equalities(plan: GatherPlan, lineage: Lineage, nodes: list[Node]
                 if (equal.source is None or is_bypassed) and implied not in scan.equal + added:
                     added.append(implied)
         scan.equal += sorted(added, key=lambda equal: equal.source is not None)[:MAX_IMPLIED]
+        scan.is_narrowed |= bool(added)
 
 
 def _equalities_of(given: list[list[EqualityFilter]], start: tuple[int, int], avoided: int) -> list[EqualityFilter]:

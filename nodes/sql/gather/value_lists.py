@@ -33,6 +33,7 @@ def add_value_lists(collector: ScanCollector) -> None:
                 scope = Scope(collector.names, lineage.tables[target.scan], collector.parameters, source="")
                 if (equal := _equality(scope, scope.column_at(target.column), *listed)) is not None:
                     collector.scans[target.scan].equal.append(equal)
+                    collector.scans[target.scan].is_narrowed = True
 
 
 def _equality(scope: Scope, column: TypedExpr, node: Node, position: int) -> EqualityFilter | None:

@@ -122,6 +122,9 @@ def test_a_row_that_only_another_scan_needs_causes_no_error(databases, condition
     databases.theirs.query("ANALYZE tickets")
     for _ in range(3):  # a repeated statement runs in another way
         tracker.compare(databases, f"SELECT (SELECT max(title) FROM tickets WHERE owner = 6), ({found})")
+    body = f"BEGIN PERFORM FROM tickets WHERE owner = 6; RETURN ({found}); END"
+    databases.run(f"CREATE OR REPLACE FUNCTION found_ticket() RETURNS int LANGUAGE plpgsql AS $$ {body} $$")
+    tracker.compare(databases, "SELECT found_ticket()")
 
 
 def test_the_shards_apply_a_search_over_several_columns(databases):
@@ -142,8 +145,18 @@ def test_a_row_that_only_another_scan_needs_gets_its_partners_before_it_causes_a
     databases.run("CREATE TABLE numbered (id serial, box int)")
     inserted = databases.ours.query(f"INSERT INTO numbered (box) SELECT 0 UNION ALL {sql} RETURNING *")
     assert [list(row) for row in inserted.rows] == [[1, 0], [2, 2]]
+    # The partners are in a table that is scanned twice, or the statement is nested, or a handler hides its error.
+    twice = f"{sql} AND EXISTS (SELECT FROM parts WHERE box = 2000)"
+    chain = sql.replace("parts ON box = id", "(SELECT id AS box, 1 AS weight FROM boxes) AS p ON box = next")
+    for name, handler in (("nested", ""), ("caught", "EXCEPTION WHEN division_by_zero THEN RETURN 0;")):
+        body = f"BEGIN RETURN ({sql}); {handler} END"
+        databases.run(f"CREATE FUNCTION {name}() RETURNS int LANGUAGE plpgsql AS $$ {body} $$")
+    databases.run("UPDATE boxes SET next = 1 WHERE id = 2000")
+    for other in (twice, chain, "SELECT nested()", "SELECT caught()"):
+        assert [list(row) for row in databases.ours.query(other).rows] == [[2]], other
     databases.run("DELETE FROM parts WHERE box = 2")
-    assert databases.ours.query(sql).error == "22012"
+    assert [databases.ours.query(other).error for other in (sql, twice, "SELECT nested()")] == ["22012"] * 3
+    assert [list(row) for row in databases.ours.query("SELECT caught()").rows] == [[0]]
 
 
 def test_a_write_that_joins_a_list_reads_and_locks_only_its_rows(databases):
