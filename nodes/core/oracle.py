@@ -20,6 +20,8 @@ import msgspec
 LOGICAL_BITS = 16
 MIN_RESERVATION_MS = 100  # reserved beyond the last issued value; this is about six million timestamps
 
+Witnesses = dict[int, list[str]]  # the shards about which each node is asked (nodes/gateway/dispatch/local_reads.py)
+
 
 def at_ms(clock_ms: int) -> int:
     """Returns the first timestamp of a millisecond."""
@@ -30,7 +32,7 @@ class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
     """Requests `count` timestamps. (boot, request_id) identifies the request, and stays the same when it is resent.
 
     `epoch` is that of the node's own replica of `c1`, or 0. It can save the oracle a quorum round
-    (`Host.is_confirmed_by`).
+    (`Host.is_confirmed_by`). The oracle asks the `witnesses` for read indexes at the last of the timestamps.
     """
 
     node: int
@@ -38,6 +40,7 @@ class TimestampRequest(msgspec.Struct, array_like=True, tag=17):
     request_id: int
     count: int
     epoch: int = 0
+    witnesses: Witnesses = {}
 
 
 class TimestampResponse(msgspec.Struct, array_like=True, tag=18):
@@ -109,11 +112,13 @@ class TimestampBatcher:
         self._boot = boot
         self._request_id = 0
         self._queued: list[Callable[[int], None]] = []
+        self._witnesses: Witnesses = {}  # of the next request; a resent one has none
         # Maps each unanswered request to the tick at which it was sent, and to its callers.
         self._waiting: dict[int, tuple[int, list[Callable[[int], None]]]] = {}
 
-    def enqueue(self, callback: Callable[[int], None]) -> None:
+    def enqueue(self, callback: Callable[[int], None], witnesses: Witnesses | None = None) -> None:
         self._queued.append(callback)
+        self._witnesses = witnesses or self._witnesses
 
     def flush(self, tick: int) -> TimestampRequest | None:
         """Returns one request for all calls of `enqueue` since the last flush, or None if there was none."""
@@ -122,7 +127,10 @@ class TimestampBatcher:
         self._request_id += 1
         self._waiting[self._request_id] = (tick, self._queued)
         self._queued = []
-        return self._request(self._request_id)
+        request = self._request(self._request_id)
+        request.witnesses = self._witnesses
+        self._witnesses = {}
+        return request
 
     def overdue(self, tick: int, after_ticks: int) -> list[TimestampRequest]:
         """Returns the oldest overdue request for resending, with its original callers. The callers of other overdue

@@ -9,6 +9,7 @@ from typing import Any, Protocol
 import msgspec
 
 from nodes.constants import Constants
+from nodes.core.oracle import Witnesses
 from nodes.core.replicated_log import LogPosition
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.messages import ReadIndexResponse
@@ -105,5 +106,7 @@ class GatewayHost(Protocol):
         `deadline` is a tick. Returns the function that cancels the work.
         """
 
-    def timestamp(self, callback: Callable[[int], None]) -> None:
-        """Calls `callback` with a timestamp that the oracle issues after this call."""
+    def timestamp(self, callback: Callable[[int], None], witnesses: Witnesses | None = None) -> None:
+        """Calls `callback` with a timestamp that the oracle issues after this call. The oracle also asks the
+        `witnesses` for read indexes.
+        """

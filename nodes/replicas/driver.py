@@ -34,7 +34,7 @@ from nodes.core.disk_space import DiskSpace
 from nodes.core.engine import DecisionStore, Engine, Store, StoreManager
 from nodes.core.host import GATEWAY
 from nodes.core.locality import Locality
-from nodes.core.oracle import TimestampBatcher, TimestampRequest, TimestampResponse
+from nodes.core.oracle import TimestampBatcher, TimestampRequest, TimestampResponse, Witnesses
 from nodes.core.paxos.replica import PaxosReplica
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import TICK_MS, LogFactory, LogPosition, Timing, timing_for
@@ -312,8 +312,8 @@ class Driver:
     def trace_event(self, step: TraceEvent, txn: bytes, group: str, detail: Any = None) -> None:
         self.trace.record_gateway_event(step, txn, group, detail)
 
-    def timestamp(self, callback: Callable[[int], None]) -> None:
-        self.timestamps.enqueue(callback)
+    def timestamp(self, callback: Callable[[int], None], witnesses: Witnesses | None = None) -> None:
+        self.timestamps.enqueue(callback, witnesses)
         self.wake()
 
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:

@@ -68,6 +68,15 @@ def test_a_deposed_oracle_issues_no_timestamp() -> None:
         assert issued == []
 
 
+def test_the_read_indexes_that_a_deposed_oracle_has_asked_for_hide_no_commit() -> None:
+    with bank() as (cluster, account, other, _):
+        old = cluster.depose("c1")
+        reader = Client(cluster, old)
+        assert reader.rows(JOIN, other) == NO_ANSWER
+        Client(cluster, old % 3 + 1).rounds(DEPOSIT, account)
+        assert reader.rows(JOIN, other) == NO_ANSWER
+
+
 def test_only_a_majority_of_the_current_voters_confirms_a_leader() -> None:
     with lockstep() as cluster:
         for name in ("c1", "s0"):

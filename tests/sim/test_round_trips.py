@@ -38,8 +38,8 @@ def client() -> Iterator[Client]:
 CASES: dict[str, tuple[int, Callable[[Client, int], float]]] = {
     "read by key": (1, lambda client, n: client.rounds(BY_KEY, n)),
     "read by key with a timestamp": (2, lambda client, n: client.rounds(BY_KEY, n, needs_snapshot_ts=True)),
-    "read by index": (2, lambda client, n: client.rounds(BY_INDEX, f"c{n}")),
-    "join by keys": (2, lambda client, n: client.rounds(JOIN, n)),
+    "read by index": (1, lambda client, n: client.rounds(BY_INDEX, f"c{n}")),
+    "join by keys": (1, lambda client, n: client.rounds(JOIN, n)),
     "autocommit INSERT": (4, lambda client, n: client.rounds(INSERT, f"a{n}", 0, n)),
     "save()": (3, lambda client, n: client.rounds(SAVE, f"o{n}", 5, n, n)),
     "BEGIN": (1, lambda client, n: client.txn_rounds(INSERT, f"b{n}", 0, n)[0]),
@@ -63,7 +63,7 @@ def test_reads_take_no_more_at_any_gateway_right_after_a_write(client: Client, n
     reader.rounds(BY_KEY, 1)
     for n in ROWS:
         client.rounds("UPDATE customers SET name = $1 WHERE id = $2", f"n{node}", n)
-        assert (reader.rounds(JOIN, n), reader.rounds(BY_KEY, n)) == (2, 1)
+        assert (reader.rounds(JOIN, n), reader.rounds(BY_KEY, n)) == (1 if node == 1 else 1.5, 1)
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])

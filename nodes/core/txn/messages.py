@@ -534,12 +534,13 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
 
 
 class ReadIndexRequest(msgspec.Struct, array_like=True, tag=220):
-    """A gateway that has drawn `ts` asks another node about its replicas of the `shards`. The answers let it read at
-    `ts` from its own replicas (docs/architecture/transactions.md#follower-reads).
+    """The oracle has drawn `ts` for a `gateway`, and asks a node about its replicas of the `shards`. The answers go to
+    that gateway, and let it read at `ts` from its own replicas (docs/architecture/transactions.md#snapshot-reads).
     """
 
     ts: int
     shards: list[str]
+    gateway: int
 
 
 class LeaderState(msgspec.Struct, array_like=True):

@@ -1,13 +1,13 @@
 """Serves a fresh snapshot from this node's replicas (docs/architecture/transactions.md#snapshot-reads).
 
-    fetch ts ──> one ReadIndexRequest(ts) to each node ──> epochs, slots, write locks ──> all rounds, without a message
+    the oracle draws ts ──> ReadIndexRequest(ts) to each node ──> epochs, slots, write locks ──> all rounds, locally
 
 A shard's *read index* says how far a replica must have applied the log to serve a timestamp, and which rows the
 transactions in flight may still change. The shard's leader gives it, and it counts once a majority is known to be in
 that leader's epoch. reads.py asks for read indexes when a statement will need several rounds.
 
-The timestamp is fetched before the read indexes. So when a leader answers, each transaction that commits below that
-timestamp is already applied there, or is in flight and holds its locks.
+The oracle sends these requests for the gateway, as soon as it has drawn the timestamp. So when a leader answers, each
+transaction that commits below that timestamp is already applied there, or is in flight and holds its locks.
 
 *Invariant*: a replica is read at `ts` only under a read index for `ts` or a later timestamp, when it has applied that
 slot, and if the read conflicts with none of those locks. In every other case the caller asks the leader.
@@ -25,6 +25,7 @@ import msgspec
 
 from nodes.core.host import GATEWAY
 from nodes.core.locks import CONFLICT, JOIN, MODES, Mode, Resource
+from nodes.core.oracle import Witnesses
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import LeaderState, ReadIndexRequest, ReadIndexResponse
 from nodes.gateway.host import GatewayHost
@@ -62,9 +63,9 @@ class _Barrier:
     `missing` maps each shard that is not settled yet to the nodes that it still waits for.
     """
 
-    def __init__(self, begun_at: int) -> None:
+    def __init__(self, begun_at: int, asked: dict[str, list[int]]) -> None:
         self.begun_at = begun_at  # a tick
-        self.missing: dict[str, list[int]] = {}
+        self.missing = {shard: list(nodes) for shard, nodes in asked.items()}
         self.leaders: dict[str, LeaderState] = {}  # by shard
         self.epochs: dict[int, dict[str, int]] = {}  # the epochs of each node's replicas, by node and shard
 
@@ -83,39 +84,25 @@ class LocalReads:
     def __init__(self, host: GatewayHost) -> None:
         self._host = host
         self._indexes: dict[str, ReadIndex] = {}
-        self._queued_ts = 0  # the timestamp for the `_request` that is scheduled, or 0
+        self._asked: dict[str, list[int]] = {}  # the latest witnesses of each shard
+        self._newest_ts = 0  # of any barrier so far
         self._barriers: dict[int, _Barrier] = {}  # the open ones, by timestamp
         # These are the reads that wait for a read index, by shard and request id, as (timestamp, resume).
         self._waiting: dict[str, dict[int, tuple[int, Callable[[], None]]]] = {}
 
-    def prefetch(self, ts: int) -> None:
-        """Requests read indexes for `ts`. All reads that one answer of the oracle has begun share the messages."""
-        if len(self._host.shards.live) > MAX_SHARDS:
-            return
-        if not self._queued_ts:
-            self._host.env.call_soon(self._request)
-        self._queued_ts = max(self._queued_ts, ts)
-
-    def _request(self) -> None:
-        """Asks the other nodes about each shard of which this node has a replica, with one message for each node."""
+    def witnesses(self) -> Witnesses:
+        """Returns whom the oracle must ask about the shards of which this node has a replica."""
         host = self._host
-        own = host.replica_states(list(host.shards.names), self._queued_ts)
-        self._queued_ts = 0
-        barrier = self._barriers[own.ts] = _Barrier(host.now)
-        asked: dict[int, list[str]] = {}
-        for shard in own.epochs:
-            barrier.missing[shard] = self._witnesses(shard)
-            for node in barrier.missing[shard]:
-                asked.setdefault(node, []).append(shard)
-        for node, shards in asked.items():
-            host.send(node, GATEWAY, ReadIndexRequest(own.ts, shards))
-        # This node's own replicas count towards the majorities.
-        self.on_response(host.node, own)
-        # No answer will come for the shards that are not missing, so their reads go on at once.
-        self._resume([shard for shard in self._waiting if shard not in barrier.missing], own.ts)
+        names = host.shards.names if len(host.shards.live) <= MAX_SHARDS else ()
+        self._asked = {shard: self._witnesses_of(shard) for shard in names if host.applied_slot(shard) >= 0}
+        by_node: Witnesses = {}
+        for shard, nodes in self._asked.items():
+            for node in nodes:
+                by_node.setdefault(node, []).append(shard)
+        return by_node
 
-    def _witnesses(self, shard: str) -> list[int]:
-        """Returns the other nodes whose answers can confirm the shard's leader.
+    def _witnesses_of(self, shard: str) -> list[int]:
+        """Returns this node, and the others whose answers can confirm the shard's leader.
 
         With at most MAX_PAIRED_REPLICAS members, a follower asks only the leader, because the two of them are a
         majority.
@@ -124,17 +111,25 @@ class LocalReads:
         leader = host.leader_of(shard)
         members = host.members_of(shard)
         if leader != host.node and len(members) <= MAX_PAIRED_REPLICAS:
-            return [leader] if leader else []
-        return [node for node in members if node != host.node]
+            return [host.node, leader] if leader else [host.node]
+        return [host.node, *[node for node in members if node != host.node]]
 
     def on_request(self, sender: int, message: ReadIndexRequest) -> None:
-        self._host.send(sender, GATEWAY, self._host.replica_states(message.shards, message.ts))
+        host = self._host
+        response = host.replica_states(message.shards, message.ts)
+        if message.gateway == host.node:  # at once, so that the reads find the barrier when their timestamps follow
+            self.on_response(host.node, response)
+        else:
+            host.send(message.gateway, GATEWAY, response)
 
     def on_response(self, sender: int, message: ReadIndexResponse) -> None:
         """Records one node's answer, and resumes the reads of the shards that it settles.
 
         A shard is settled when its leader is confirmed, or when all its witnesses have answered without confirming one.
         """
+        if message.ts > self._newest_ts:
+            self._newest_ts = message.ts
+            self._barriers[message.ts] = _Barrier(self._host.now, self._asked)
         barrier = self._barriers.get(message.ts)
         if barrier is None:
             return
@@ -186,8 +181,7 @@ class LocalReads:
             resume()
 
     def _is_index_expected(self, shard: str, ts: int) -> bool:
-        requested = [barrier_ts for barrier_ts, barrier in self._barriers.items() if shard in barrier.missing]
-        return max([self._queued_ts, *requested]) >= ts
+        return any(barrier_ts >= ts and shard in barrier.missing for barrier_ts, barrier in self._barriers.items())
 
     def is_waiting(self, shard: str, request_id: int) -> bool:
         """Returns whether this read waits for the shard's read index, and so will be resumed from here."""

@@ -133,6 +133,8 @@ class LeaderRead:
         elif self._mode == ReadMode.LATEST and self._is_short():
             self._is_latest = True
             self._read_from_leaders()
+        elif self._mode == ReadMode.MULTI_ROUND and self._local is not None:
+            self._host.timestamp(self._on_timestamp, self._local.witnesses())
         else:
             self._host.timestamp(self._on_timestamp)
 
@@ -214,8 +216,6 @@ class LeaderRead:
             and not self._as_of.is_recent
             and self._try_followers(self._ts, self._on_follower_rows)
         )
-        if self._local is not None and self._mode == ReadMode.MULTI_ROUND:
-            self._local.prefetch(self._ts)
         if not self._is_at_followers:
             for shard in self._parts:
                 self._read_nearest(shard)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.constants import ORACLE_GROUP
 from nodes.core.entry import Entry
 from nodes.core.membership import CONFIG_CHANGE_PREFIX
+from nodes.core.oracle import Witnesses
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry, is_spill
 from nodes.gateway.gateway import Gateway
@@ -98,7 +99,7 @@ class InvariantMonitor:
     def _watch_timestamps(self, cluster: SimCluster, driver: Driver) -> None:
         enqueue = driver.timestamps.enqueue
 
-        def watched(callback: Callable[[int], None]) -> None:
+        def watched(callback: Callable[[int], None], witnesses: Witnesses | None = None) -> None:
             after = self.max_issued_ts
             sent_at = cluster.timeline.now
 
@@ -108,7 +109,7 @@ class InvariantMonitor:
                 self.max_issued_ts = max(self.max_issued_ts, ts)
                 callback(ts)
 
-            enqueue(on_timestamp)
+            enqueue(on_timestamp, witnesses)
 
         driver.timestamps.enqueue = watched  # type: ignore[method-assign]
 

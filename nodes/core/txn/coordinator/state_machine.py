@@ -44,6 +44,7 @@ from nodes.core.txn.messages import (
     KeyStatusRequest,
     LeaderRedirect,
     Outcome,
+    ReadIndexRequest,
     TxnHeartbeat,
     TxnStatusRequest,
     TxnStatusResponse,
@@ -81,7 +82,7 @@ class CoordinatorLeadership:
         self.keys = IdempotencyKeys(state, host)
         # With the epoch in the high bits of each round's number, an answer to an earlier leader cannot count.
         self.deadlocks = DeadlockDetector(host, first_round=state.epoch << 24)
-        self.unconfirmed: list[TimestampRequest] = []  # these wait for the next quorum round
+        self.unconfirmed: list[tuple[int, TimestampResponse]] = []  # these wait for the next quorum round
         self.rounds = 0  # the number of the oracle's quorum rounds that are running
         self.deferred: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
 
@@ -383,20 +384,34 @@ class Coordinator:
     # -- the oracle
 
     def _on_timestamp_request(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> None:
-        """Grants the timestamps at once if the request confirms this leadership, or else after a quorum round."""
-        if not self.has_oracle:
-            return
+        if self.has_oracle and not self._serve_timestamps(leadership, message):
+            self._defer(leadership, partial(self._serve_timestamps, leadership, message))
+
+    def _serve_timestamps(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> bool:
+        """Draws the timestamps, or returns False if the reservation is used up. It sends them at once if the request
+        confirms this leadership, or else after a quorum round.
+
+        The witnesses need not wait for that round. A later leader draws only larger timestamps, so whatever commits
+        below these has its timestamp already.
+        """
+        first = leadership.oracle.allocate(message.count, self.host.clock_ms)
+        if not first:
+            return False
+        for node, shards in message.witnesses.items():
+            self.host.send(node, GATEWAY, ReadIndexRequest(first + message.count - 1, shards, message.node))
+        response = TimestampResponse(message.boot, message.request_id, first)
         if self.host.is_confirmed_by(message.node, message.epoch):
-            self._grant(leadership, message)
+            self.host.send(message.node, GATEWAY, response)
         else:
-            leadership.unconfirmed.append(message)
+            leadership.unconfirmed.append((message.node, response))
             self._confirm(leadership)
+        return True
 
     def _confirm(self, leadership: CoordinatorLeadership) -> None:
-        """Begins one quorum round for all waiting requests, unless MAX_ORACLE_ROUNDS are running."""
+        """Begins one quorum round for all waiting responses, unless MAX_ORACLE_ROUNDS are running."""
         if not leadership.unconfirmed or leadership.rounds >= MAX_ORACLE_ROUNDS:
             return
-        requests = leadership.unconfirmed
+        responses = leadership.unconfirmed
         leadership.unconfirmed = []
         leadership.rounds += 1
 
@@ -404,22 +419,11 @@ class Coordinator:
             leadership.rounds -= 1
             # An unconfirmed leader must not answer, because its successor may have issued larger timestamps.
             if confirmed and self.leadership is leadership:
-                for request in requests:
-                    self._grant(leadership, request)
+                for node, response in responses:
+                    self.host.send(node, GATEWAY, response)
                 self._confirm(leadership)
 
         self.host.read_index(callback, is_read=False)
-
-    def _grant(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> None:
-        if not self._serve_timestamps(leadership, message):
-            self._defer(leadership, partial(self._serve_timestamps, leadership, message))
-
-    def _serve_timestamps(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> bool:
-        """Sends the timestamps, or returns False if the reservation is used up."""
-        first = leadership.oracle.allocate(message.count, self.host.clock_ms)
-        if first:
-            self.host.send(message.node, GATEWAY, TimestampResponse(message.boot, message.request_id, first))
-        return first != 0
 
     def _defer(self, leadership: CoordinatorLeadership, serve: Callable[[], bool]) -> None:
         """Keeps `serve` until the next reservation is applied, and proposes one if necessary."""

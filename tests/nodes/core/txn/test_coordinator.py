@@ -340,8 +340,8 @@ def test_o02_the_next_leader_starts_above_all_reservations() -> None:
     successor = coordinator.successor()
     successor.host.clock_ms -= 5_000
     successor.receive(TimestampRequest(4, 1, 9, 1))
-    successor.host.answer_confirm()
     successor.apply()
+    successor.host.answer_confirm()
     assert successor.host.take_sent(TimestampResponse)[0].first > reserved
 
 
@@ -349,10 +349,10 @@ def test_o05_a_request_waits_until_a_reservation_is_applied() -> None:
     """O05: a reservation that is only proposed must not be used."""
     coordinator = CoordinatorReplica("c1", has_oracle=True)
     coordinator.receive(TimestampRequest(4, 1, 9, 1))
-    coordinator.host.answer_confirm()
     assert [type(entry) for entry in coordinator.proposals] == [ReserveTimestamps]
-    assert coordinator.host.is_silent
+    assert (coordinator.host.confirms, coordinator.host.is_silent) == ([], True)
     coordinator.apply()
+    coordinator.host.answer_confirm()
     assert len(coordinator.host.take_sent(TimestampResponse)) == 1
 
 
