@@ -45,9 +45,11 @@ CREATE FUNCTION pg_catalog.txstore_refuse_code(allows_blocks bool) RETURNS void 
 END $$;
 
 -- Each procedure that works as the superuser begins with that check. Grants keep users from all but txstore_lend_role,
--- which we must call while the transaction has a user's role, and which has the check where it needs it.
+-- which we must call while the transaction has a user's role, and which has the check where it needs it. If the stack
+-- has only the procedure's own line, no code has called it.
 UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_refuse_code(false); %s'
-        ELSE E'BEGIN PERFORM txstore_refuse_code(false); %s\n; END' END, prosrc)
+        ELSE E'DECLARE own_stack text; BEGIN GET DIAGNOSTICS own_stack = PG_CONTEXT;'
+            ' IF strpos(own_stack, chr(10)) > 0 THEN PERFORM txstore_refuse_code(false); END IF; %s\n; END' END, prosrc)
     FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef AND proname <> 'txstore_lend_role';
 
 -- These use only the catalogs, and are analysed again in each run. The sandbox still sees the statements that call them.
