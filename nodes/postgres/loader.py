@@ -122,7 +122,7 @@ def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], fills: 
 
     The setting session_replication_role would do that too, but each change of it discards all plans.
     """
-    if not (muted := [table for table in tables if _has_insert_trigger(database.entries, table)]):
+    if not (muted := [table for table in tables if _has_insert_trigger(database, table)]):
         return fills
     database.vacuum.count_dead_entries(len(muted))
     return [Command(f"CALL txstore_mute({_array(muted)}::regclass[], false)"), *fills, Command("CALL txstore_unmute()")]
@@ -173,10 +173,14 @@ def copy_in(
     return script + analyze, data.encode()
 
 
-def _has_insert_trigger(entries: Catalog, table: TableDef) -> bool:
+def _has_insert_trigger(database: EmbeddedDatabase, table: TableDef) -> bool:
     """Returns whether loading rows may fire one of the table's triggers."""
-    parts = entries.parts(table) if entries.has_code else []
-    return any(part.kind == EntryKind.TRIGGER and "INSERT" in part.script.upper() for part in parts)
+
+    def find() -> bool:
+        parts = database.entries.parts(table)
+        return any(part.kind == EntryKind.TRIGGER and "INSERT" in part.script.upper() for part in parts)
+
+    return database.entries.has_code and database.derived((_has_insert_trigger, table.id, table.version), find)
 
 
 def takes_inserts(database: EmbeddedDatabase, table: TableDef) -> bool:

@@ -55,6 +55,7 @@ class _WorkerState:
         self.on_connected: Callable[[int, list[int]], None] = lambda pid, idle: None  # see `BackendConnected`
         self.on_maintenance: Callable[[bool], None] = lambda begins: None
         self.on_broken: Callable[[list[tuple[int, int, str]]], None] = lambda entries: None  # see `BrokenEntries`
+        self.tidies_after_answer = False  # the worker calls `tidy_up` itself, once it has answered its task
         self.database: EmbeddedDatabase | None = None  # the one in use
         self.database_name = ""  # without its suffix; "" stands for any free one
         self.catalogs = Catalogs()
@@ -114,14 +115,15 @@ class _WorkerState:
             yield self.database_for(evaluator, 0, NO_LAYER, context)
         finally:
             self.database_name = ""
-            if self.database is not None and self.database.connection.is_bloated:
-                self.disconnect()
+            self.tidy_up()
 
     def connected(self, detail: DatabaseDef) -> EmbeddedDatabase:
         """Returns the embedded database with the current `database_name` for this database of the store, and makes it
         the one in use. It connects if necessary.
         """
         key = self.database_name, suffix_of(detail)
+        if self.database is not None and self.database is not self._open.get(key):
+            self.database.connection.settle()
         if key in self._open:
             self._open[key].connection.reacquire()
         self._close([open_key for open_key, database in self._open.items() if not database.connection.is_open])
@@ -198,6 +200,13 @@ class _WorkerState:
             entries = list(filter(None, map(database.entries.table, database.broken)))[:MAX_REPORTED_ENTRIES]
             self.on_broken([(entry.id, entry.version, f"{entry.kind} {entry.sql_name} {where}") for entry in entries])
 
+    def tidy_up(self) -> None:
+        """Ends the transaction of the database in use, and closes that if it keeps much memory."""
+        if self.database is not None:
+            self.database.connection.settle()
+            if self.database.connection.is_bloated:
+                self.disconnect()
+
     def disconnect(self) -> None:
         """Closes the database that is in use."""
         self._close([key for key, database in self._open.items() if database is self.database])
@@ -231,8 +240,8 @@ def with_database[T](
         return task(process.database_for(evaluator, catalog_ts, layer, context))
     finally:
         process.report_broken()
-        if process.database is not None and process.database.connection.is_bloated:
-            process.disconnect()
+        if not process.tidies_after_answer:
+            process.tidy_up()
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):

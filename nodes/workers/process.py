@@ -64,10 +64,13 @@ def serve(channel: socket.socket) -> None:
     process.on_connected = lambda pid, idle: send(BackendConnected(pid, idle))
     process.on_maintenance = lambda begins: send(Maintenance(begins))
     process.on_broken = lambda entries: send(BrokenEntries(entries))
+    process.tidies_after_answer = True
     send(WorkerReady(os.getpid()))
     garbage = GcTrigger()  # planning leaves reference cycles that are large, but too few to reach GC_THRESHOLD
     while (body := _read_frame(channel)) is not None:
         send(runner.run(body))
+        process.tidy_up()
+        runner.close_deleted_stores()
         runner.close_bloated_connections(len(body))
         garbage.poll()
 
@@ -119,15 +122,17 @@ class TaskRunner:
         self._views.clear()
         close_scratch_connection()
 
+    def close_deleted_stores(self) -> None:
+        """Closes the views that would only hold disk space."""
+        for deleted in [path for path in self._views if not os.path.exists(path)]:
+            self._views.pop(deleted).close()
+
     def _execute(self, task: WorkerTask) -> Any:
         self._plans.complete(task)
         evaluator: Any = self._view(task.path) if task.path else None
         return task.work.run(evaluator)
 
     def _view(self, path: str) -> StoreView:
-        """Returns the view of a store. Closes views of deleted stores first, because they would hold disk space."""
-        for deleted in [open_path for open_path in self._views if not os.path.exists(open_path)]:
-            self._views.pop(deleted).close()
         if path not in self._views:
             self._views[path] = StoreView(Path(path))
             if len(self._views) > MAX_OPEN_STORES:

@@ -171,6 +171,7 @@ class PostgresConnection:
         self._unconfirmed: list[Command] = []  # it prepares these, unless it fails
         self._syncs = 0  # its synchronization points that have not been read
         self._must_succeed = False  # the session ends if it fails
+        self._owes_rollback = False
         self.planned_routines: set[str] = set()  # as in `sandbox.routines_in`; those that may have cached plans
         self._readable = select.poll()
         self._readable.register(connection.socket, select.POLLIN)
@@ -198,6 +199,7 @@ class PostgresConnection:
 
     def release(self) -> None:
         """Lets other workers take the database. Whoever does so ends this session first (`txstore_claim`)."""
+        self.settle()
         self._slot.close()
 
     def reacquire(self) -> None:
@@ -317,13 +319,23 @@ class PostgresConnection:
         self._unread.clear()
 
     def roll_back(self) -> None:
-        """Rolls the transaction back without waiting, and makes the session forget the plans of users' routines.
+        """Has the transaction rolled back before the next request, or by `settle`, so that no answer waits for that."""
+        self._begin(lambda: None)
+        self._owes_rollback = True
 
-        PostgreSQL would not report these plans to the sandbox again. DISCARD PLANS would also hit our own.
-        """
-        self._begin(self._send_rollback)
+    def settle(self) -> None:
+        """Sends the rollback that is due, without waiting. If that fails, the next request finds the session lost."""
+        if self._owes_rollback and self.is_open:
+            self._owes_rollback = False
+            try:
+                self._begin(self._send_rollback)
+            except PostgresLost:
+                self.close()
 
     def _send_rollback(self) -> None:
+        """Also makes the session forget the plans of users' routines, which PostgreSQL would not report to the sandbox
+        again. DISCARD PLANS would hit our own too.
+        """
         commands = [Command("ROLLBACK")]
         if self.planned_routines:
             names = msgspec.json.encode(self.planned_routines).decode()
@@ -476,6 +488,7 @@ class PostgresConnection:
 
     def _begin(self, send: object, *arguments: object) -> None:
         """Discards the results of an earlier `send`, and calls this function of libpq to start a request."""
+        self.settle()
         self._check_sandbox()
         try:
             self._skip_results()

@@ -16,11 +16,11 @@ See docs/architecture/sql.md#gathered-statements.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from itertools import chain
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import msgspec
 
@@ -88,6 +88,20 @@ class PreparedPlan:
     def __init__(self, enter: tuple[Command, ...] | None) -> None:
         self.enter = enter
         self.runs = 0
+        self.derived: dict[object, Any] = {}  # see `_per_plan`
+
+
+def _per_plan[T](method: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Decorates a method of `Evaluation` whose value is the same in all runs of a `PreparedPlan` that may write."""
+
+    def remembered(self: Evaluation) -> T:
+        derived = self._prepared.derived
+        key = method, bool(self._written)
+        if key not in derived:
+            derived[key] = method(self)
+        return cast("T", derived[key])
+
+    return remembered
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -201,6 +215,7 @@ class Evaluation:
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
         self._may_pipeline = may_pipeline and not work.avoids_full_scans
         self._enter: tuple[Command, ...] | None = None  # as in `PreparedPlan`; is None if this run uses scripts
+        self._prepared = PreparedPlan(None)
         self._is_repeated = False  # this worker has run the plan before
         self._statement: Command | None = None  # the client's, if it was sent with the rows
         self._has_left = False  # the transaction has left the client's context for good
@@ -280,7 +295,7 @@ class Evaluation:
         database = self._database
         prepare = partial(self._prepared_plan, entries)
         plan_id = self._work.plan_id if self._may_pipeline else 0
-        prepared = database.derived((PreparedPlan, plan_id), prepare) if plan_id else prepare()
+        self._prepared = prepared = database.derived((PreparedPlan, plan_id), prepare) if plan_id else prepare()
         self._is_repeated = prepared.runs > 0
         prepared.runs += 1
         self._enter = prepared.enter if prepared.enter is not None and self._fits_pipeline() else None
@@ -570,8 +585,7 @@ class Evaluation:
 
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         """Makes one attempt of `_fill`, which `suspends` the rules or not."""
-        queries = [Command(loader.select_all_sql(stored.table, stored.indexes)) for stored in self._written]
-        queries += self._queries_of([*self._skipping_tables, *self._work.marked_tables])
+        queries = [*self._written_queries(), *self._queries_of([*self._skipping_tables, *self._work.marked_tables])]
         if self._enter is None:
             results = self._fill_by_script(queries, suspends)
         else:
@@ -581,6 +595,14 @@ class Evaluation:
         self._free_rows = [next(in_order) for _ in self._skipping_tables]
         self._marked_rows = [next(in_order) for _ in self._work.marked_tables]
         return before
+
+    @_per_plan
+    def _written_queries(self) -> Sequence[Command]:
+        return [Command(loader.select_all_sql(stored.table, stored.indexes)) for stored in self._written]
+
+    @_per_plan
+    def _first_commands(self) -> Sequence[Command]:
+        return commands_of(self._begin_sql())
 
     def _fill_by_pipeline(self, queries: list[Command], enter: Sequence[Command]) -> list[Result]:
         """Fills the tables, and returns the results of the `queries` on them. It also sends the commands that follow,
@@ -594,7 +616,7 @@ class Evaluation:
             if table_rows
         ]
         commands = [
-            *commands_of(self._begin_sql()),
+            *self._first_commands(),
             *self._without_triggers(inserts),
             *queries,
             *self._session_commands(),
@@ -763,15 +785,22 @@ class Evaluation:
     def _max_compared_rows(self) -> int:
         return MAX_CHANGED_ROWS + max(map(len, self._rows))
 
-    def _changes_queries(self) -> list[Command]:
+    def _changes_queries(self) -> Sequence[Command]:
         """Returns the queries for the rows of the written tables, and last the one whether they have any."""
+        return self._limited_queries(self._max_compared_rows) if self._enter is None else self._pipelined_queries()
+
+    @_per_plan
+    def _pipelined_queries(self) -> Sequence[Command]:
+        """A pipeline has the same limit for all runs, so that they share its prepared statements."""
+        return self._limited_queries(MAX_CHANGED_ROWS + loader.ANALYSED_ROWS)
+
+    def _limited_queries(self, limit: int) -> Sequence[Command]:
         names = [stored.table.sql_name for stored in self._written]
         sizes = " + ".join(  # a bare `t` would mean a column of that name
             f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {name} AS t)" for name in names
         )
         # If the tables are too large, this condition makes PostgreSQL send no rows at all, so that they never reach our
-        # memory. A pipeline has the same limit for all runs, so that they share its prepared statements.
-        limit = self._max_compared_rows if self._enter is None else MAX_CHANGED_ROWS + loader.ANALYSED_ROWS
+        # memory.
         clauses = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES} LIMIT {limit}"
         queries = [loader.select_all_sql(stored.table, stored.indexes, clauses) for stored in self._written]
         has_rows = " OR ".join([f"EXISTS (SELECT FROM {name})" for name in names])
@@ -822,6 +851,7 @@ class Evaluation:
             permission_checks.refuse_unauthorized(self._database, self._acting_roles(), deltas[table.id])
         return deltas
 
+    @_per_plan
     def _acting_roles(self) -> set[int]:
         return permission_checks.acting_roles(self._database, self._plan, self._used_entries())
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -114,9 +115,13 @@ def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: Tabl
     if database.context.refilled == table.sql_name:
         return
     for changed_rows, privileges in ((delta.removed, ("UPDATE", "DELETE")), (delta.added, ("UPDATE", "INSERT"))):
-        permitted = (database.roles.may_write(role, privileges, table, database.entries.database) for role in roles)
-        if changed_rows and not any(permitted):
+        if changed_rows and not any(_may_write(database, role, privileges, table) for role in roles):
             raise BadRequest(f"permission denied for table {table.short_name}", sqlstate="42501")
+
+
+def _may_write(database: EmbeddedDatabase, role: int, privileges: tuple[str, ...], table: TableDef) -> bool:
+    decide = partial(database.roles.may_write, role, privileges, table, database.entries.database)
+    return database.derived((_may_write, role, privileges, table.name), decide)
 
 
 def _writes(database: EmbeddedDatabase, node: Node) -> bool:

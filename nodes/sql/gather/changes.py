@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import lru_cache
 from typing import Any
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
@@ -198,6 +199,9 @@ class TableWriter:
         return fragment
 
 
+_writer_of = lru_cache(maxsize=reads.MAX_CACHED_TABLES)(TableWriter)
+
+
 def steps(
     context: ReadContext,
     changes: Sequence[TableDelta],
@@ -211,7 +215,7 @@ def steps(
     insertions: list[Piece] = []
     shown_tables = [delta.table.name for delta in changes if delta.table.id in shown_keys]
     for delta in changes:
-        writer = TableWriter(delta.table) if writers is None else writers[delta.table.id]
+        writer = _writer_of(delta.table) if writers is None else writers[delta.table.id]
         # An update may keep its keys, so it asks only for NX (FOR NO KEY UPDATE). The shard sees which keys really
         # change, and takes X for those.
         mode = LockMode.NX if (delta.added and delta.removed) or delta.may_exist else LockMode.X
