@@ -26,6 +26,7 @@ from txstore.protocol.requests import SchemaObject
 MAX_NAME_BYTES = 63
 _MAX_STEM_BYTES = 40  # a generated name is cut to this length, to leave room for an object's id
 _COPIED_KINDS = (*schema.TYPES, schema.FUNCTION)
+_LISTING_LABELS = {"enum_range", "enum_first", "enum_last", "pg_enum"}
 # In a script, a name that may have to change follows one of these keywords.
 _BEFORE_NAME = ("table", "view", "index", "sequence", "on")
 
@@ -105,16 +106,20 @@ def changed_since(
 def other_keys_from(
     index: SchemaObject, saved: list[SchemaObject], existing: dict[str, SchemaObject], has_copies: bool
 ) -> SchemaObject | None:
-    """Returns an `existing` function or type with which an index may compute other keys than the saved ones.
+    """Returns an `existing` object with which an index may compute other keys than the saved ones.
 
-    If the index `has_copies` of what has changed, that can only be an object which a function's body looks up by name.
+    If the index `has_copies` of what has changed, that can only be an object which a function's body looks up by name,
+    or an enum whose labels it may list.
     """
-    code = [obj for obj in saved if obj.kind in _COPIED_KINDS]
+    code = [obj for obj in saved if obj.kind.startswith(schema.COMPUTING)]
     used = schema.with_needs(code, [obj for obj in code if obj.name in index.needs and obj.kind == schema.FUNCTION])
     functions = [obj for obj in used if obj.kind == schema.FUNCTION]
     if has_copies:
         used = schema.with_needs(code, [obj for caller in functions for obj in schema.named_in_body(caller, code)])
     changed = [existing[obj.name] for obj in used if obj.name in existing and not _is_alike(obj, existing[obj.name])]
+    if any(schema.words_of(obj) & _LISTING_LABELS for obj in functions):
+        enums = [(obj, existing[obj.name]) for obj in code if _is_enum(obj) and obj.name in existing]
+        changed += [new for old, new in enums if _is_alike(old, new) and not _is_alike(new, old)]
     saved_names = {obj.name for obj in saved}
     newer = [obj for obj in existing.values() if obj.name not in saved_names and obj.kind == schema.FUNCTION]
     names = {short_name(obj) for obj in used}

@@ -53,7 +53,7 @@ _INTERNAL_TABLES = (
     "txstore_system_roles",  # the servers derive it from the users
 )
 # The body of a function may compute with objects whose kind begins with one of these.
-_COMPUTING = (FUNCTION, AGGREGATE, "type", "domain", "collation", "text search")
+COMPUTING = (FUNCTION, AGGREGATE, "type", "domain", "collation", "text search")
 _WORD = re.compile(r"\w+")
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
 
@@ -171,7 +171,7 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
     if caller.kind != FUNCTION:
         return []
     words = words_of(caller)
-    named = [obj for obj in definitions if obj.kind.startswith(_COMPUTING) and is_named(obj, words)]
+    named = [obj for obj in definitions if obj.kind.startswith(COMPUTING) and is_named(obj, words)]
     return named + [obj for obj in definitions if obj.kind == EXTENSION]
 
 

@@ -546,11 +546,16 @@ def test_a_restored_row_takes_its_entry_along_although_its_function_gives_anothe
     run(source, "CREATE FUNCTION ranked(n int) RETURNS int IMMUTABLE RETURN n + cardinality(enum_range(NULL::grade))")
     run(source, "CREATE UNIQUE INDEX ON exams (ranked(id))", "INSERT INTO exams VALUES (1), (5)")
     start_log(source, archive)
-    run(source, "ALTER TYPE grade ADD VALUE 'b'")
     restore_from(source, archive, Target(table="exams"), "again")
+    run(source, "ALTER TYPE grade ADD VALUE 'b'")
     run(source, "DELETE FROM again WHERE id = 1", "INSERT INTO again VALUES (0)", "REINDEX TABLE again")
     with pytest.raises(ConstraintViolation):
         source.execute("INSERT INTO again VALUES (5)")
+    # A later restore cannot use the saved keys, and must not run the function.
+    notes = "\n".join(restore_from(source, archive, Target(table="exams"), "later").notes)
+    assert "the type grade may give it other keys" in notes
+    assert "CREATE UNIQUE INDEX" in notes
+    assert source.execute("SELECT id FROM later WHERE ranked(id) = 7").rows == [[5]]
 
 
 def test_a_whole_store_appears_at_once_and_a_failed_restore_can_be_repeated(source: Cluster, tmp_path: Path) -> None:
