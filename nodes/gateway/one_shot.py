@@ -62,7 +62,6 @@ from txstore.errors import (
     NotSupported,
     OutcomeUnknown,
     StoreError,
-    TooLarge,
     TransactionAborted,
     TxnOutcome,
     Unavailable,
@@ -110,10 +109,8 @@ class OneShotRequest:
         self._host = gateway.host
         self._deadline = deadline_after(self._host.now, request.timeout_ms)
         self.snapshot = RequestSnapshot(gateway, request, user, self._deadline)
-        self._run = StatementRun(gateway, request.statements, user, self._deadline)
-        self._is_admitted = False
+        self._run: StatementRun | None = None  # once it is admitted
         self._fetches_spooled = False
-        self._pauses = 0
         self._priority = priority
         self._on_started = on_started
         self._txn = b""
@@ -125,7 +122,7 @@ class OneShotRequest:
 
     @property
     def bound_statements(self) -> list[BoundStatement]:
-        return self._run.bound_statements
+        return [] if self._run is None else self._run.bound_statements
 
     @property
     def kind(self) -> RequestKind:
@@ -136,7 +133,7 @@ class OneShotRequest:
         if self.ddl is not None or self.snapshot.as_of is not None or self.request.load_ts:
             return True
         rows_written = 0
-        for statement in self._run.statements:
+        for statement in self.request.statements if self._run is None else self._run.statements:
             if statement.is_copy or statement.page is not None:
                 return True
         if self.kind == RequestKind.WRITE:
@@ -176,36 +173,25 @@ class OneShotRequest:
         raise failure
 
     async def _with_retries(self) -> Reply | KeyRecord:
-        """Reads a snapshot, or makes attempts until one commits or fails for good.
+        """Admits and runs the statements. A local request begins anew after a transient error.
 
         Returns the record of the idempotency key if an earlier request has that key.
         """
+        pauses = 0
         while True:
             try:
-                if not self._is_admitted and (page := await self._admit()) is not None:
+                self._gateway.admit(self.request, self.user)
+                if (page := self.request.statements[0].page) is not None and page.after.startswith(SPOOLED):
                     return await self._fetch_spooled(page)
-                if (results := await self._run.read(self.snapshot)) is not None:
-                    return self._reply_to_read(results)
-                if (reply := await self._write()) is not None:
-                    return reply
-            except (StalePlan, StoreError) as raised:
-                failure: StalePlan | StoreError = raised
-            else:
-                continue
-            await self._prepare_retry(failure)
-
-    async def _prepare_retry(self, failure: StalePlan | StoreError) -> None:
-        """Makes the next try ready, or raises the failure."""
-        if await self._run.prepare_restart(failure):  # an attempt has failed with its statements
-            if isinstance(failure, TooLarge) and self._on_started is not None:
-                raise await self._leave_pages_to_client()
-            return
-        if not self.is_local or self._cancelled is not None or not isinstance(failure, StoreError):
-            raise failure
-        await pause_after(self._host, failure, self._pauses, self._deadline)
-        self._pauses += 1
-        self._is_admitted = False
-        self._run = StatementRun(self._gateway, self.request.statements, self.user, self._deadline)
+                self._run = run = await self._new_run()
+                outcome = await run.run_alone(self.snapshot, partial(self._write, run))
+                return outcome if isinstance(outcome, (Reply, KeyRecord)) else self._reply_to_read(outcome)
+            except StoreError as error:
+                failure = error
+            if not self.is_local or self._cancelled is not None:
+                raise failure
+            await pause_after(self._host, failure, pauses, self._deadline)
+            pauses += 1
 
     def cancel(self, error: StoreError, is_awaited: bool) -> None:
         """Stops the request's work on all nodes.
@@ -219,14 +205,11 @@ class OneShotRequest:
         if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
             attempt.cancel(is_awaited)
 
-    async def _admit(self) -> PageRequest | None:
-        """Validates the request, and completes its statements. Returns the spooled page if it only asks for that."""
+    async def _new_run(self) -> StatementRun:
+        """Validates the request's timestamps, and returns the run of its completed statements."""
         request = self.request
         gateway = self._gateway
-        gateway.admit(request, self.user)
         first = request.statements[0]
-        if first.page is not None and first.page.after.startswith(SPOOLED):
-            return first.page
         if request.session_token > gateway.attempts.newest_ts:
             await gateway.attempts.fetch_timestamp(self._deadline)
         if self.snapshot.as_of is not None:
@@ -235,22 +218,20 @@ class OneShotRequest:
             if not 0 < request.load_ts < 1 << 63:
                 raise BadRequest("load_ts is not a timestamp; nothing happened")
             gateway.snapshots.refuse_cancelled(self.user, request.load_ts)
+        statements = request.statements
         if first.is_copy:
-            self._run.statements = await with_insert(gateway, request.statements, self.user, self._deadline)
-            self.request = replace_fields(request, statements=self._run.statements)
+            statements = await with_insert(gateway, statements, self.user, self._deadline)
+            self.request = replace_fields(request, statements=statements)
         if self._priority and self._priority in gateway.large_writes:
-            self._run.statements = in_pages(self._run.statements)
-        if self.planned is not None:
-            bound_statements = gateway.statements.adopt(first, self.planned, self.user)
-            self._run = StatementRun(gateway, request.statements, self.user, self._deadline, bound_statements)
-            self.planned = None
-        self._is_admitted = True
-        return None
+            statements = in_pages(statements)
+        bound_statements = None if self.planned is None else gateway.statements.adopt(first, self.planned, self.user)
+        self.planned = None
+        return StatementRun(gateway, statements, self.user, self._deadline, bound_statements)
 
     async def _leave_pages_to_client(self) -> StoreError:
         """Returns the retryable error of a single attempt that was too large for the shards.
 
-        The client's retry keeps its priority, by which `_admit` knows that it must run in pages.
+        The client's retry keeps its priority, by which `_new_run` knows that it must run in pages.
         """
         await self._assign_priority(self._deadline)
         self._gateway.large_writes.append(self._priority)
@@ -278,7 +259,7 @@ class OneShotRequest:
         if (as_of := self.snapshot.as_of) is not None:
             ts = as_of.ts
             rows = sum([bound.outcome.row_count for bound in self.bound_statements])
-            gateway.snapshots.on_read(self.user, ts, self._run.statements[0], rows, access.bytes_read)
+            gateway.snapshots.on_read(self.user, ts, self.request.statements[0], rows, access.bytes_read)
         else:  # the snapshot has no timestamp if no shard was read
             ts = access.ts or max(gateway.attempts.newest_ts, self.request.session_token)
         return Reply(
@@ -287,14 +268,37 @@ class OneShotRequest:
 
     # -- writing
 
-    async def _write(self) -> Reply | KeyRecord | None:
-        """Makes one attempt, and returns the reply, or the key's record if an earlier request has the key.
+    async def _write(self, run: StatementRun) -> Reply | KeyRecord:
+        """Makes attempts with the plans of `run` until one commits, and returns the reply.
 
-        Returns None if another attempt should follow with the same plans. Raises StalePlan or a StoreError.
+        Returns the key's record if an earlier request has the key. Raises StalePlan or a StoreError, after which `run`
+        may restart.
         """
         request = self.request
-        first = self._run.statements[0]
-        bound_statements = self._run.bound_statements
+        while True:
+            self._round = await self._choose_round(run.statements[0], run.bound_statements)
+            outcome = await self._attempt(run, self._round)
+            if isinstance(outcome, Committed):
+                return await self._reply(outcome)
+            if isinstance(outcome, KeyConflict):
+                return outcome.key_record
+            if self._needs_steps(outcome) and self._on_started is None:  # otherwise the client makes the next attempt
+                continue
+            if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
+                break
+            if outcome.refusal.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
+                raise StalePlan(outcome.refusal.version)
+            await self._assign_priority(self._deadline)
+        error = await self._error(outcome)
+        if self._on_started is not None and run.may_use_pages(error):
+            raise await self._leave_pages_to_client()
+        # An idempotency key lets the client repeat the request instead.
+        if self.is_local and error.info.outcome == TxnOutcome.UNKNOWN and not request.key:
+            return await settle(self._gateway.rpc, self.id, self.user, error)
+        raise error
+
+    async def _choose_round(self, first: Statement, bound_statements: list[BoundStatement]) -> SingleRound | None:
+        """Returns the single round of the next attempt, or None if it takes steps. Raises if it must not write."""
         refuse_locks_on_system_tables(bound_statements, self.user)
         if not self.snapshot.may_commit:
             gathered = bound_statements[0].gathered
@@ -303,43 +307,26 @@ class OneShotRequest:
         if self._host.disk_outage is not None:
             raise StoreError.of(self._host.disk_outage)
         # A retry already has a priority, from this gateway or from its client, and gives an inline plan its steps.
-        may_be_inline = not self._priority and not request.key
-        self._round = None
-        if not request.conditions:
-            self._round = await single_round(self._gateway, first, bound_statements, may_be_inline, self._deadline)
-        outcome = await self._attempt(self._round)
-        if isinstance(outcome, Committed):
-            return await self._reply(outcome)
-        if isinstance(outcome, KeyConflict):
-            return outcome.key_record
-        if self._needs_steps(outcome) and self._on_started is None:  # otherwise the client makes the next attempt
+        may_be_inline = not self._priority and not self.request.key
+        if self.request.conditions:
             return None
-        if isinstance(outcome, Aborted) and self._may_retry(outcome.refusal):
-            if outcome.refusal.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
-                raise StalePlan(outcome.refusal.version)
-            await self._assign_priority(self._deadline)
-            return None
-        error = await self._error(outcome)
-        # An idempotency key lets the client repeat the request instead.
-        if self.is_local and error.info.outcome == TxnOutcome.UNKNOWN and not request.key:
-            return await settle(self._gateway.rpc, self.id, self.user, error)
-        raise error
+        return await single_round(self._gateway, first, bound_statements, may_be_inline, self._deadline)
 
-    async def _run_in_steps(self, access: LockingAccess) -> None:
+    async def _run_in_steps(self, run: StatementRun, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
         self.locking = access
         self.ddl = None
-        statements = self._run.statements
-        now_us = self._run.now_us
+        statements = run.statements
+        now_us = run.now_us
         is_ddl = self.bound_statements[0].kind == PlanKind.DDL
         if is_ddl:
             results = await self._begin_ddl(access).run(statements, now_us, self._deadline, is_whole_txn=True)
         else:
-            on_planned = partial(self._on_planned, access.session.txn)
+            on_planned = partial(self._on_planned, run, access.session.txn)
             replay_ddl = partial(replay, partial(self._begin_ddl, access))
             # The attempt has a run of its own, because this task may still go on after the next attempt has begun.
-            run = StatementRun(self._gateway, statements, self.user, self._deadline, self.bound_statements)
-            results = await run.run(access, now_us, on_planned, replay_ddl)
+            steps = StatementRun(self._gateway, statements, self.user, self._deadline, run.bound_statements)
+            results = await steps.run(access, now_us, on_planned, replay_ddl)
         await self._before_commit(access, now_us, None if is_ddl else statements[0])
         if access.notices or access.fired_effects:
             results[-1] = extended(results[-1], access.notices, access.fired_effects)
@@ -373,13 +360,13 @@ class OneShotRequest:
         )
         return self._round is not None and error is not None and self._round.needs_steps(error)
 
-    def _on_planned(self, txn: bytes, bound_statements: list[BoundStatement]) -> None:
+    def _on_planned(self, run: StatementRun, txn: bytes, bound_statements: list[BoundStatement]) -> None:
         """Records the plans that the attempt `txn` is about to run in steps."""
         refuse_locks_on_system_tables(bound_statements, self.user)
         if txn in self._gateway.statistics.current:  # the attempt may have ended while it waited for the catalog
-            self._run.bound_statements = self._gateway.statistics.current[txn] = bound_statements
+            run.bound_statements = self._gateway.statistics.current[txn] = bound_statements
 
-    async def _attempt(self, single: SingleRound | None) -> AttemptOutcome:
+    async def _attempt(self, run: StatementRun, single: SingleRound | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py).
 
         The attempt sends the `single` round to the shards, or else runs its steps first.
@@ -419,9 +406,10 @@ class OneShotRequest:
             if not self._needs_steps(outcome):
                 single.record(gateway.statistics)
         else:
+            body = partial(self._run_in_steps, run)
             try:
                 outcome = await attempt_in_steps(
-                    gateway, txn, self._priority, commit_group, record, deadline, self._run_in_steps, self._on_votes
+                    gateway, txn, self._priority, commit_group, record, deadline, body, self._on_votes
                 )
             finally:
                 if self.locking is not None:  # a retry keeps the priority that the first step has got
@@ -446,7 +434,7 @@ class OneShotRequest:
 
         The servers poll these tables, which must not look like the work of clients.
         """
-        bound_statements = self._run.bound_statements
+        bound_statements = self.bound_statements
         return bool(bound_statements) and bound_statements[0].reserved_table.startswith(SYSTEM_PREFIX)
 
     def _may_read(self, table: TableDef) -> bool:
@@ -467,7 +455,7 @@ class OneShotRequest:
             self.on_attempt(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.request.statements[0]
-        bound_statements = self._run.bound_statements
+        bound_statements = self.bound_statements
         # The trace keeps the cluster's own routine work apart, so that it does not displace the attempts of users.
         is_routine = (
             bound_statements[0].reserved_table.startswith((CANARY_TABLE, SYSTEM_PREFIX))

@@ -533,7 +533,7 @@ def _reports_status(self: Gateway, result: GatewayStatusResponse, txn: bytes) ->
 
 
 @_before(OneShotRequest, "_attempt")
-def _retries(self: OneShotRequest, single: Any) -> Iterator[str]:
+def _retries(self: OneShotRequest, run: Any, single: Any) -> Iterator[str]:
     yield from _if(self.id, "attempt retried")
 
 

@@ -34,7 +34,7 @@ from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart
+from nodes.gateway.failures.restarts import Reason, Restart, reason_of, with_restarts
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
@@ -288,9 +288,7 @@ class LockingAccess(ShardAccess):
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
-        self.has_given_way = False  # the running statement has released its locks to break a deadlock
-        self._awaited_shard = ""  # where that was
-        self._is_in_statement = False
+        self.is_in_statement = False  # otherwise each step is a statement of its own
         self.snapshot: SnapshotAccess | None = None  # the one that the running statement searches (isolation.py)
         self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
         # If the running statement has a `snapshot`, these are its locks on existing rows, as (table, key, mode).
@@ -356,21 +354,19 @@ class LockingAccess(ShardAccess):
                 self.statement_locks.update([(lock.table, lock.key, lock.mode) for lock in fragments[0].locks])
         return rows
 
-    async def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Rows:
+    def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
         """Runs a step that takes no notice of the snapshot, as the checks of constraints must."""
-        if self._is_in_statement:
-            return await self._step(parts, deadline)
-        return await self.as_statement(partial(self._step, parts, deadline), deadline)
+        step = partial(self._step, parts, deadline)
+        return step() if self.is_in_statement else self.as_statement(step, deadline)
 
     def begin_statement(self) -> None:
         """Makes the following steps one statement, whose locks are released together. `end_statement` must follow."""
-        self._is_in_statement = True
-        self.has_given_way = False
+        self.is_in_statement = True
         self.session.begin_statement()
         self.statement_locks.clear()
 
     def end_statement(self) -> None:
-        self._is_in_statement = False
+        self.is_in_statement = False
 
     async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
         """Runs steps that have no plan, such as deferred checks, as a statement. `start_over` may repeat them.
@@ -379,38 +375,28 @@ class LockingAccess(ShardAccess):
         """
         self.begin_statement()
         try:
-            while True:
-                try:
-                    if self.has_given_way:
-                        await self.wait_for_winner(deadline)
-                    return await work()
-                except Restart as raised:
-                    restart = raised
-                if not await self.start_over(restart.reason, deadline):
-                    raise restart
+            return await with_restarts(work, partial(self.start_over, deadline))
         finally:
             self.end_statement()
 
-    async def start_over(self, reason: Reason, deadline: int) -> bool:
-        """Releases a statement's locks to break a deadlock, or writes the buffered entries that it needs.
+    async def start_over(self, deadline: int, failure: Exception) -> bool:
+        """Begins a statement anew, after it has given way in a deadlock, or has met buffered entries.
 
-        Returns False if it has failed for another reason. If it `has_given_way`, it must then `wait_for_winner`.
+        Returns False if it has failed for another reason.
         """
+        reason = reason_of(failure)
+        contested_shard = ""
         if reason is Reason.BUFFERED_ENTRIES:
             await self.flush(deadline)
         elif reason is Reason.GAVE_WAY:
-            self._awaited_shard = self.session.blocked_at
+            contested_shard = self.session.blocked_at
             await self.release_statement(deadline)
         else:
             return False
         self.begin_statement()
-        self.has_given_way = reason is Reason.GAVE_WAY and bool(self._awaited_shard)
+        if contested_shard:  # the winner of the deadlock goes first
+            await self._step({contested_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
         return True
-
-    async def wait_for_winner(self, deadline: int) -> None:
-        """Waits for the contested locks, so that the winner of the deadlock goes first."""
-        self.has_given_way = False
-        await self._step({self._awaited_shard: [NO_OP]}, deadline, RestartStep.AWAIT)
 
     async def release_statement(self, deadline: int) -> None:
         """Releases the locks of the running statement, whose steps must be undone."""

@@ -18,10 +18,10 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 3. *Supply.* A worker runs the text on these rows. Had the update changed a key, it would ask for the rows that refer to
    it, and run again with them (supply_loop.py). Its changes are then written by key, and checked (state.py).
 4. *Restart.* Another transaction has changed one of the orders meanwhile, so its shard refuses the write. The steps are
-   undone, and `StatementRun.prepare_restart` lets the statement run again in a new snapshot, with the locks it has.
+   undone, and `StatementRun._restart_in_txn` lets the statement run again in a new snapshot, with the locks it has.
 
-Outside a transaction, `StatementRun.read` plans the statements of a one-shot request, and evaluates them at its
-snapshot (request_snapshot.py). If they need locks, the request first tries to send their plans with its commit
+`StatementRun.run_alone` plans the statements of a one-shot request, and evaluates them at its snapshot
+(request_snapshot.py). If they need locks, the request first tries to send their plans with its commit
 (single_round.py), and otherwise runs them as above. See docs/architecture/sql.md.
 """
 
@@ -66,7 +66,7 @@ from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of
+from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.fragments import ShardRows
@@ -118,155 +118,27 @@ class StatementRun:
         self._gateway = gateway
         self._user = user
         self._deadline = deadline
-        self._snapshot: RequestSnapshot | None = None  # outside a transaction
-        self._access: LockingAccess | None = None  # within one
-        self._search: Search | None = None  # how the next run finds its rows there; None until that is chosen
+        self._search: Search | None = None  # how the next run finds its rows in a transaction; None until it is chosen
         self._abandoned: list[Search] = []  # the ways that have failed
         self._outdated_snapshots = 0
-        self._replay_failures: list[ReplayFailure] = []
 
-    async def read(self, snapshot: RequestSnapshot) -> Results | None:
-        """Runs the statements outside a transaction, and returns one result for each.
+    # -- outside a transaction
 
-        If they need locks, it only plans them, and returns None.
+    def run_alone(self, snapshot: RequestSnapshot, write: Callable[[], Awaitable[T]]) -> Awaitable[Results | T]:
+        """Runs the statements of a one-shot request at its snapshot, and returns one result for each.
+
+        If they need locks, it returns the outcome of `write`, which must commit the planned statements.
         """
-        self._snapshot = snapshot
-        self.now_us = self.now_us or self._gateway.host.clock_ms() * 1000
-        return await self._with_restarts(partial(self._read_once, snapshot))
+        return with_restarts(partial(self._run_alone_once, snapshot, write), partial(self._restart_alone, snapshot))
 
-    async def run(
-        self, access: LockingAccess, now_us: int, on_planned: OnPlanned | None = None, replay: Replay | None = None
-    ) -> Results:
-        """Runs the statements as steps of a transaction, and returns one result for each.
-
-        `on_planned` gets each plan before it runs. Without `replay`, code may not change the schema.
-        """
-        first = self.statements[0]
-        self.now_us = now_us
-        self._access = access
-        access.session.lock_timeout_ms = first.lock_timeout_ms
-        access.note_context(first.context)
-        searcher = Searcher(self._gateway, access, self._user, self._deadline)
-        executor = searcher.executor
-        executor.running = first
-        executor.may_replay = replay is not None and len(self.statements) == 1
-        executor.replay_failures = self._replay_failures
-        earlier_effects = access.effects
-        try:
-            if first.fires_triggers:
-                return [await self.fire_triggers(access, first)]
-            results: Results = await self._with_restarts(partial(self._run_once, searcher, on_planned))
-        except NotSupported as error:
-            failure = error
-        else:
-            if replay is None or not executor.recorded:
-                return results
-            replayed = await replay(first, executor.recorded, now_us, self._deadline)
-            if not isinstance(replayed, ReplayFailure):
-                return [extended(results[0], [], replayed if first.session else [])]
-            # The code runs again, so that its handler can catch that error.
-            if len(self._replay_failures) == MAX_REPLAY_FAILURES:
-                raise TooLarge(f"stored rows refuse over {MAX_REPLAY_FAILURES} changes of this code: correct the rows")
-            self._replay_failures.append(replayed)
-            access.effects = earlier_effects
-            self._is_planned = False
-            self._search = None
-            return await self.run(access, now_us, on_planned, replay)
-        # The session may now wait for an advisory lock, whose holder may need the rows that this statement has locked.
-        if stopped_statement(failure.info) is not None:
-            await access.release_statement(self._deadline)
-        raise failure
-
-    async def _with_restarts(self, run_once: Callable[[], Awaitable[T]]) -> T:
-        """Calls `run_once` until it succeeds, or fails for good."""
-        access = self._access
-        if access is not None:
-            access.begin_statement()
-        try:
-            while True:
-                try:
-                    if access is not None and access.has_given_way:
-                        await access.wait_for_winner(self._deadline)
-                    return await run_once()
-                except (Restart, StalePlan, StoreError) as raised:
-                    failure: Exception = raised
-                if not await self.prepare_restart(failure):
-                    raise failure
-        finally:
-            if access is not None:
-                access.end_statement()
-
-    async def prepare_restart(self, failure: Exception) -> bool:
-        """Makes the next run ready after this failure, and returns whether there should be one."""
-        access = self._access
-        snapshot = self._snapshot
-        search = self._search
-        reason = reason_of(failure)
-        if access is not None and reason is not None and await access.start_over(reason, self._deadline):
-            self._forget_runs()  # after a deadlock, or for buffered entries
-            return True
-        if reason is Reason.ROW_CHANGED and search is Search.IN_SNAPSHOT and access and not access.repeatable_ts:
-            self._outdated_snapshots += 1
-            if self._outdated_snapshots < isolation.MAX_SNAPSHOTS:
-                return True  # it keeps its plans and its locks
-            reason = Reason.SEARCH_ABANDONED
-        if reason is Reason.SEARCH_ABANDONED and search is not None and access is not None:
-            self._abandoned.append(search)
-            await access.release_statement(self._deadline)
-        elif not self.statements:  # deferred triggers have no plan that could change
-            return False
-        elif isinstance(failure, StalePlan):
-            if failure.version >= 0 or access is None:
-                await self._gateway.statements.catch_up(failure.version, self._deadline)
-        elif reason is Reason.TOO_LARGE and self._may_use_pages(failure):
-            self.statements = in_pages(self.statements)
-            if snapshot is not None and isinstance(failure, TooLarge):
-                snapshot.read_in_pages(self.statements)
-        elif isinstance(failure, SelectWrites) and (snapshot is None or snapshot.may_turn_into_write):
-            self.statements = mark_as_writes([replace(statement) for statement in self.statements], failure)
-        elif reason is Reason.SNAPSHOT_TOO_OLD and snapshot is not None and snapshot.max_staleness_ms:
-            snapshot.give_up_staleness()
-        else:
-            return False
-        if snapshot is not None:
-            self.now_us = self._gateway.host.clock_ms() * 1000
-        self._is_planned = False
-        self._search = None
-        return True
-
-    def _may_use_pages(self, failure: Exception) -> bool:
-        """Returns whether PostgreSQL may succeed, page by page, with what was too large for the shards.
-
-        That includes an UPDATE whose row is too large: in pages, it also empties the dropped columns, whose values
-        still take room in the row.
-        """
-        if not isinstance(failure, TooLarge):
-            return True
-        if not self._is_planned or (self._access is not None and self._access.has_ended):
-            return False
-        has_search = any(
-            bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments
-            for bound in self.bound_statements
-        )
-        is_too_large = failure.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
-        return is_too_large and has_search and not all(statement.in_pages for statement in self.statements)
-
-    def _forget_runs(self) -> None:
-        """Forgets all that earlier runs have found out."""
-        self.statements, self.bound_statements = self._given
-        self._is_planned = bool(self.bound_statements)
-        self._search = None
-        self._abandoned = []
-        self._outdated_snapshots = 0
-
-    async def _read_once(self, snapshot: RequestSnapshot) -> Results | None:
-        """Plans the statements if necessary, and evaluates them at the snapshot, unless they need locks."""
+    async def _run_alone_once(self, snapshot: RequestSnapshot, write: Callable[[], Awaitable[T]]) -> Results | T:
         gateway = self._gateway
+        self.now_us = gateway.host.clock_ms() * 1000
         if not self._is_planned:
             self.bound_statements = await snapshot.plan(self.statements, self.now_us)
             self._is_planned = True
         if not snapshot.suffices_for(self.bound_statements):
-            return None
+            return await write()
         first = self.bound_statements[0]
         if not snapshot.catalog_ts and explain.adapt_to_isolation(self.statements[0], first):
             raise Restart(Reason.TOO_LARGE)
@@ -290,21 +162,61 @@ class StatementRun:
             bound.fragments = pushed.fragments  # in case the copy is lost
             self.bound_statements = [bound]
 
-    async def _run_once(self, searcher: Searcher, on_planned: OnPlanned | None) -> Results:
-        """Plans the statements if necessary, and evaluates them in their way to search."""
+    # -- within a transaction
+
+    async def run(
+        self, access: LockingAccess, now_us: int, on_planned: OnPlanned | None = None, replay: Replay | None = None
+    ) -> Results:
+        """Runs the statements as steps of a transaction, and returns one result for each.
+
+        `on_planned` gets each plan before it runs. Without `replay`, code may not change the schema.
+        """
+        first = self.statements[0]
+        self.now_us = now_us
+        access.session.lock_timeout_ms = first.lock_timeout_ms
+        access.note_context(first.context)
+        if first.fires_triggers:
+            return [await self.fire_triggers(access, first)]
+        searcher = Searcher(self._gateway, access, self._user, self._deadline)
+        searcher.executor.running = first
+        searcher.executor.may_replay = replay is not None and len(self.statements) == 1
+        run_once = partial(self._run_once, searcher, on_planned, replay)
+        access.begin_statement()
+        try:
+            return await with_restarts(run_once, partial(self._restart_in_txn, access))
+        finally:
+            access.end_statement()
+
+    async def _run_once(self, searcher: Searcher, on_planned: OnPlanned | None, replay: Replay | None) -> Results:
+        """Plans the statements if necessary, evaluates them in their way to search, and replays their code's DDL."""
+        access = searcher.access
+        executor = searcher.executor
         if not self._is_planned:
             self.bound_statements = await self._gateway.statements.plan(
-                self.statements, self.now_us, self._user, self._deadline, 0, searcher.access.catalog
+                self.statements, self.now_us, self._user, self._deadline, 0, access.catalog
             )
             self._is_planned = True
         search = self._search
         if search is None:
             if on_planned is not None:
                 on_planned(self.bound_statements)
-            searcher.executor.recorded = []
+            executor.recorded = []
             self._outdated_snapshots = 0
             self._search = search = self._choose_search()
-        return await searcher.run(search, self.bound_statements)
+        earlier_effects = access.effects
+        results = await searcher.run(search, self.bound_statements)
+        if replay is None or not executor.recorded:
+            return results
+        first = self.statements[0]
+        access.end_statement()  # the replay has statements of its own
+        replayed = await replay(first, executor.recorded, self.now_us, self._deadline)
+        if not isinstance(replayed, ReplayFailure):
+            return [extended(results[0], [], replayed if first.session else [])]
+        if len(executor.replay_failures) == MAX_REPLAY_FAILURES:
+            raise TooLarge(f"stored rows refuse over {MAX_REPLAY_FAILURES} changes of this code: correct the rows")
+        executor.replay_failures.append(replayed)
+        access.effects = earlier_effects
+        raise Restart(Reason.REPLAY_FAILED)
 
     def _choose_search(self) -> Search:
         """Returns how the planned statements find their rows. Raises Restart if they need other plans for that."""
@@ -329,7 +241,6 @@ class StatementRun:
 
     async def fire_triggers(self, access: LockingAccess, running: Statement | None) -> Result:
         """Fires all deferred triggers as one statement, with the session and the isolation level of `running`."""
-        self._access = access
         self._given = [], []
         try:
             fired: Result = await across_splits(self._gateway.host, partial(self._fire, access, running))
@@ -339,8 +250,12 @@ class StatementRun:
 
     async def _fire(self, access: LockingAccess, running: Statement | None) -> Result:
         self._forget_runs()
-        searcher = Searcher(self._gateway, access, self._user, self._deadline)
-        return await self._with_restarts(partial(self._fire_once, searcher, running))
+        fire_once = partial(self._fire_once, Searcher(self._gateway, access, self._user, self._deadline), running)
+        access.begin_statement()
+        try:
+            return await with_restarts(fire_once, partial(self._restart_in_txn, access))
+        finally:
+            access.end_statement()
 
     async def _fire_once(self, searcher: Searcher, running: Statement | None) -> Result:
         access = searcher.access
@@ -350,6 +265,95 @@ class StatementRun:
             return await access.with_verified_errors(fire(), self._deadline)
         self._search = Search.IN_SNAPSHOT
         return await searcher.in_snapshot(fire, has_several_queries=True)
+
+    # -- restarts: each of these methods makes the next run ready after a failure, or returns False if that is final
+
+    async def _restart_alone(self, snapshot: RequestSnapshot, failure: Exception) -> bool:
+        match reason_of(failure):
+            case Reason.SNAPSHOT_TOO_OLD if snapshot.max_staleness_ms:
+                snapshot.give_up_staleness()
+            case Reason.WRITES if not snapshot.may_turn_into_write:
+                return False
+            case _:
+                if not await self._change_plans(failure):
+                    return False
+        if isinstance(failure, TooLarge):
+            snapshot.read_in_pages(self.statements)
+        self._forget_plans()
+        return True
+
+    async def _restart_in_txn(self, access: LockingAccess, failure: Exception) -> bool:
+        search = self._search
+        may_renew_snapshot = search is Search.IN_SNAPSHOT and not access.repeatable_ts
+        match reason_of(failure):
+            case Reason.REPLAY_FAILED:
+                access.session.lock_timeout_ms = self.statements[0].lock_timeout_ms
+                access.begin_statement()
+            case _ if not access.is_in_statement:  # a replay has failed, and nothing has undone it
+                return False
+            case Reason.GAVE_WAY | Reason.BUFFERED_ENTRIES:
+                self._forget_runs()
+                return await access.start_over(self._deadline, failure)
+            case Reason.ROW_CHANGED if not may_renew_snapshot:
+                return False
+            case Reason.ROW_CHANGED if self._outdated_snapshots + 1 < isolation.MAX_SNAPSHOTS:
+                self._outdated_snapshots += 1
+                return True  # it keeps its plans and its locks
+            case Reason.ROW_CHANGED | Reason.SEARCH_ABANDONED if search is not None:
+                self._abandoned.append(search)
+                await access.release_statement(self._deadline)
+            case Reason.TOO_LARGE if access.has_ended and isinstance(failure, TooLarge):
+                return False
+            case None if isinstance(failure, NotSupported) and stopped_statement(failure.info) is not None:
+                # The session may now wait for an advisory lock, whose holder may need the rows that this has locked.
+                await access.release_statement(self._deadline)
+                return False
+            case _:
+                if not self.statements or not await self._change_plans(failure):  # deferred triggers have no plans
+                    return False
+        self._forget_plans()
+        return True
+
+    async def _change_plans(self, failure: Exception) -> bool:
+        """Changes what the plans are made of: this node's catalog, or the statements."""
+        if isinstance(failure, StalePlan):
+            await self._gateway.statements.catch_up(failure.version, self._deadline)
+        elif isinstance(failure, SelectWrites):
+            self.statements = mark_as_writes([replace(statement) for statement in self.statements], failure)
+        elif self.may_use_pages(failure):
+            self.statements = in_pages(self.statements)
+        else:
+            return False
+        return True
+
+    def may_use_pages(self, failure: Exception) -> bool:
+        """Returns whether PostgreSQL may succeed, page by page, with what was too large for the shards.
+
+        That includes an UPDATE whose row is too large: in pages, it also empties the dropped columns, whose values
+        still take room in the row.
+        """
+        if reason_of(failure) is not Reason.TOO_LARGE:
+            return False
+        if not isinstance(failure, TooLarge):
+            return True
+        has_search = self._is_planned and any(
+            bound.kind in (PlanKind.SELECT, PlanKind.UPDATE, PlanKind.DELETE) and bound.fragments
+            for bound in self.bound_statements
+        )
+        is_too_large = failure.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
+        return is_too_large and has_search and not all(statement.in_pages for statement in self.statements)
+
+    def _forget_plans(self) -> None:
+        self._is_planned = False
+        self._search = None
+
+    def _forget_runs(self) -> None:
+        """Forgets all that earlier runs have found out."""
+        self.statements, self.bound_statements = self._given
+        self._is_planned = bool(self.bound_statements)
+        self._search = None
+        self._abandoned = []
+        self._outdated_snapshots = 0
 
 
 class Searcher:

@@ -1,8 +1,8 @@
 """Chooses the snapshot of a one-shot request that only reads, and the catalog that its plans must come from.
 
 A request reads the latest rows, or the past: at the time `as_of`, or at one that `max_staleness_ms` allows. A read of
-the past needs the definitions and the privileges of its own time. `StatementRun.read` calls these methods for each run
-(executor.py).
+the past needs the definitions and the privileges of its own time. `StatementRun.run_alone` calls these methods for each
+run (executor.py).
 """
 
 from __future__ import annotations

@@ -1,13 +1,14 @@
 """Lists why a statement runs again: a *restart* (docs/architecture/sql.md#restarts).
 
-`StatementRun.prepare_restart` decides on each, and changes what must change first (execution/executor.py). A failure
-that it cannot mend is the transaction's (dispatch/retries.py), or the client's.
+`with_restarts` is the loop. `StatementRun` decides on each restart, and changes what must change first
+(execution/executor.py). A failure that it cannot mend is the transaction's (dispatch/retries.py), or the client's.
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ class Reason(Enum):
     BUFFERED_ENTRIES = auto()  # it needs index entries that the gateway has held back: write them first
     SEARCH_ABANDONED = auto()  # its way to find rows has failed: release its locks, try the next (isolation.py)
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
+    REPLAY_FAILED = auto()  # stored rows refuse the DDL of its code: let that code meet the error (replay.py)
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
 
 
@@ -37,6 +39,24 @@ class Restart(Exception):
 
     def __init__(self, reason: Reason) -> None:
         self.reason = reason
+
+
+async def with_restarts[T](
+    run_once: Callable[[], Awaitable[T]], prepare_restart: Callable[[Exception], Awaitable[bool]]
+) -> T:
+    """Calls `run_once` until it succeeds, or until `prepare_restart` returns False for its failure.
+
+    The preparation may send steps itself. If it fails, that counts as the failure of a run.
+    """
+    failure: Exception | None = None
+    while True:
+        try:
+            if failure is None or await prepare_restart(failure):
+                return await run_once()
+        except (Restart, StalePlan, StoreError) as raised:
+            failure = raised
+        else:
+            raise failure
 
 
 def reason_of(failure: Exception) -> Reason | None:
