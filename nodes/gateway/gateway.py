@@ -70,7 +70,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
-from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, Reply, Request, TxnState
+from txstore.protocol.requests import MAX_TIMEOUT_MS, Reply, Request, Statement, TxnState
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_STATEMENTS = 1_000  # in one request
@@ -168,34 +168,27 @@ class Gateway(Services):
         self.requests[one_shot] = on_end
         one_shot.task = Task(one_shot.run(), partial(self._respond, one_shot))
 
-    def admit(self, request: Request, user: int | None = None) -> None:
-        """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit.
+    def admit(self, statements: list[Statement], timeout_ms: int, user: int | None = None) -> None:
+        """Raises a StoreError if a call is malformed or too large, or the user or the node is at its limit.
 
-        With a `user`, the request has been started, and so is already counted among that user's.
+        With a `user`, it is a request that has been started, and so is already counted among that user's.
         """
         if user and self._in_flight[user] > limit_of(user, MAX_IN_FLIGHT_PER_USER):
             message = (
                 f"has {self._in_flight[user] - 1} requests of this user under way, which is the limit; nothing happened"
             )
             raise TooManyRequests(f"n{self.host.node} {message}")
-        if not request.statements:
+        if not statements:
             raise BadRequest("a request needs at least one statement", sqlstate="42601")
-        if len(request.statements) > MAX_STATEMENTS:
-            raise TooLarge(f"{len(request.statements)} statements; at most {MAX_STATEMENTS} are allowed: split it")
-        if (
-            len(request.statements) > 1
-            and sum(map(len, {statement.sql for statement in request.statements})) > MAX_TEXT
-        ):
+        if len(statements) > MAX_STATEMENTS:
+            raise TooLarge(f"{len(statements)} statements; at most {MAX_STATEMENTS} are allowed: split it")
+        if len(statements) > 1 and sum(map(len, {statement.sql for statement in statements})) > MAX_TEXT:
             message = f"the statements' texts are over {MAX_TEXT} characters; equal ones, with parameters, count once"
             raise TooLarge(message)
-        if not 1 <= request.timeout_ms <= MAX_TIMEOUT_MS:
+        if not 1 <= timeout_ms <= MAX_TIMEOUT_MS:
             raise BadRequest(f"timeout_ms must lie between 1 and {MAX_TIMEOUT_MS}")
-        if not 0 <= request.max_staleness_ms <= MAX_STALENESS_MS:
-            raise BadRequest(f"max_staleness_ms must lie between 1 and {MAX_STALENESS_MS}, or be left out")
-        if request.session_token < 0:
-            raise BadRequest("session_token must come from a reply")
         if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_IN_FLIGHT:
-            if user == 0 and SYSTEM_PREFIX in request.statements[0].sql:
+            if user == 0 and SYSTEM_PREFIX in statements[0].sql:
                 # An operator must still reach the system tables, to revoke the credential that causes the load.
                 return
             raise Unavailable(f"n{self.host.node} has too many requests under way; nothing happened")

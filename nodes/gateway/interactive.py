@@ -75,7 +75,6 @@ from txstore.protocol.requests import (
     NamedLockWait,
     OpenTxnInfo,
     Reply,
-    Request,
     Result,
     Results,
     Statement,
@@ -190,23 +189,13 @@ class InteractiveTxn:
         attempt = self._registry.attempts.running.get(self.txn)
         return self.session.state != SessionState.DONE if attempt is None else attempt.may_be_withdrawn
 
-    def run(
-        self,
-        statements: list[Statement],
-        timeout_ms: int,
-        held_locks: list[str],
-        callback: Respond,
-        planned: BoundStatement | None = None,
-    ) -> None:
-        """Runs the statements atomically, and answers with their results.
-
-        `planned` is as in `StatementProcessor.adopt`.
-        """
+    def run(self, statements: list[Statement], timeout_ms: int, held_locks: list[str], callback: Respond) -> None:
+        """Runs the statements atomically, and answers with their results."""
         if not self._begin_call(held_locks, callback):
             return
         try:
             self._refuse_if_failed("go back to a savepoint, or roll back")
-            self._registry.gateway.admit(Request(statements, timeout_ms))
+            self._registry.gateway.admit(statements, timeout_ms)
         except StoreError as error:
             self._respond(error)
             return
@@ -220,7 +209,7 @@ class InteractiveTxn:
             statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
             if not statement.is_internal:
                 self._context = statement.context
-        running = self._run(statements, planned, begun_us, deadline_after(self._host.now, timeout_ms))
+        running = self._run(statements, begun_us, deadline_after(self._host.now, timeout_ms))
         self._task = Task(running, partial(self._on_executed, begun_us))
 
     def report_wait(self, held_locks: list[str], wait: NamedLockWait | None) -> bool:
@@ -295,53 +284,42 @@ class InteractiveTxn:
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
 
-    async def _run(
-        self, statements: list[Statement], planned: BoundStatement | None, begun_us: int, deadline: int
-    ) -> Results:
+    async def _run(self, statements: list[Statement], begun_us: int, deadline: int) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
+        access = self._access
         if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
-        if planned is not None and self._access.catalog is None:
-            bound_statements = gateway.statements.adopt(statements[0], planned, self.user)
-        else:
-            bound_statements = await gateway.statements.plan(
-                statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest
-            )
+        bound_statements = await gateway.statements.plan(
+            statements, self._now_us, self.user, deadline, 0, access.catalog, reads_latest
+        )
         self.record.waterfall.on_planned(text_of(bound_statements), self._host.env.clock_us() - begun_us)
-        if reads_latest:
-            return await self._run_planned(statements, bound_statements, deadline)
-        if not self._repeatable_ts:
+        if not reads_latest and not self._repeatable_ts:
             await gateway.attempts.fetch_timestamp(deadline)
             self._repeatable_ts = gateway.attempts.newest_ts
-        self._access.repeatable_ts = self._repeatable_ts
+        outage = self._host.disk_outage
+        if outage is not None and not all(bound.reads_only for bound in bound_statements):
+            raise StoreError.of(outage)
+        access.allows_buffering = _allows_buffering(statements, bound_statements[0])
+        access.repeatable_ts = 0 if reads_latest else self._repeatable_ts
         try:
-            return await self._run_planned(statements, bound_statements, deadline)
+            if access.buffered and not access.allows_buffering:
+                self.session.lock_timeout_ms = statements[0].lock_timeout_ms
+                await access.flush(deadline)
+            if bound_statements[0].kind != PlanKind.DDL:
+                run = StatementRun(gateway, statements, self.user, deadline, bound_statements)
+                return await run.run(access, self._now_us, self._on_planned, partial(replay, self._begin_ddl))
+            self._on_planned(bound_statements)
+            return await self._begin_ddl().run(statements, self._now_us, deadline)
         except SnapshotTooOld as error:
+            if reads_latest:
+                raise
             hint = "The statement has changed nothing. Run its transaction again."
             message = "could not serialize access, because the transaction's snapshot is too old"
             raise Conflict(message, detail={"more": str(error), "hint": hint}) from None
         finally:
-            self._access.repeatable_ts = 0
-
-    async def _run_planned(
-        self, statements: list[Statement], bound_statements: list[BoundStatement], deadline: int
-    ) -> Results:
-        """Runs the planned statements. It first writes the buffered index entries, unless this call
-        allows buffering."""
-        outage = self._registry.gateway.host.disk_outage
-        if outage is not None and not all(bound.reads_only for bound in bound_statements):
-            raise StoreError.of(outage)
-        self._access.allows_buffering = _allows_buffering(statements, bound_statements[0])
-        if self._access.buffered and not self._access.allows_buffering:
-            self.session.lock_timeout_ms = statements[0].lock_timeout_ms
-            await self._access.flush(deadline)
-        if bound_statements[0].kind != PlanKind.DDL:
-            run = StatementRun(self._registry.gateway, statements, self.user, deadline, bound_statements)
-            return await run.run(self._access, self._now_us, self._on_planned, partial(replay, self._begin_ddl))
-        self._on_planned(bound_statements)
-        return await self._begin_ddl().run(statements, self._now_us, deadline)
+            access.repeatable_ts = 0
 
     def _begin_ddl(self) -> TransactionalDdl:
         """Returns the runner of this transaction's schema changes, which the first of them creates."""

@@ -67,7 +67,17 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
-from txstore.protocol.requests import SPOOLED, PageRequest, Reply, Request, Results, Statement, TimingKind, TxnState
+from txstore.protocol.requests import (
+    MAX_STALENESS_MS,
+    SPOOLED,
+    PageRequest,
+    Reply,
+    Request,
+    Results,
+    Statement,
+    TimingKind,
+    TxnState,
+)
 from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
 
 # An attempt with a key gets this share of the time left, so that the key's commit group can still be asked.
@@ -94,7 +104,6 @@ class OneShotRequest:
         self.user = user
         self.id = ""  # the id of the newest attempt
         self.is_local = False
-        self.planned: BoundStatement | None = None  # see `StatementProcessor.adopt`; it serves the first try
         self.begun_us = gateway.host.env.clock_us()
         self.comment = ""  # of an SQL client, for the trace
         self.loops: LoopFinder | None = None  # of its SQL session
@@ -180,7 +189,7 @@ class OneShotRequest:
         pauses = 0
         while True:
             try:
-                self._gateway.admit(self.request, self.user)
+                self._gateway.admit(self.request.statements, self.request.timeout_ms, self.user)
                 if (page := self.request.statements[0].page) is not None and page.after.startswith(SPOOLED):
                     return await self._fetch_spooled(page)
                 self._run = run = await self._new_run()
@@ -206,10 +215,13 @@ class OneShotRequest:
             attempt.cancel(is_awaited)
 
     async def _new_run(self) -> StatementRun:
-        """Validates the request's timestamps, and returns the run of its completed statements."""
+        """Validates the request's options, and returns the run of its completed statements."""
         request = self.request
         gateway = self._gateway
-        first = request.statements[0]
+        if not 0 <= request.max_staleness_ms <= MAX_STALENESS_MS:
+            raise BadRequest(f"max_staleness_ms must lie between 1 and {MAX_STALENESS_MS}, or be left out")
+        if request.session_token < 0:
+            raise BadRequest("session_token must come from a reply")
         if request.session_token > gateway.attempts.newest_ts:
             await gateway.attempts.fetch_timestamp(self._deadline)
         if self.snapshot.as_of is not None:
@@ -219,14 +231,12 @@ class OneShotRequest:
                 raise BadRequest("load_ts is not a timestamp; nothing happened")
             gateway.snapshots.refuse_cancelled(self.user, request.load_ts)
         statements = request.statements
-        if first.is_copy:
+        if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, self._deadline)
             self.request = replace_fields(request, statements=statements)
         if self._priority and self._priority in gateway.large_writes:
             statements = in_pages(statements)
-        bound_statements = None if self.planned is None else gateway.statements.adopt(first, self.planned, self.user)
-        self.planned = None
-        return StatementRun(gateway, statements, self.user, self._deadline, bound_statements)
+        return StatementRun(gateway, statements, self.user, self._deadline)
 
     async def _leave_pages_to_client(self) -> StoreError:
         """Returns the retryable error of a single attempt that was too large for the shards.

@@ -31,6 +31,7 @@ from txstore.protocol.requests import (
     Description,
     PageRequest,
     RandomSeed,
+    Statement,
     StatementContext,
     TimeSettings,
 )
@@ -810,6 +811,15 @@ class BoundStatement(msgspec.Struct, array_like=True):
             # A single shard checks the count itself, because it may commit before the gateway sees the rows.
             (fragment,) = self.fragments.values()
             fragment.expect_rows = self.expect_rows
+
+
+class PlannedStatement(Statement):
+    """A statement that brings its plan along, because its session has recognized the text (known_statements.py).
+
+    The first planning takes that plan away, so a restart makes its own.
+    """
+
+    bound: BoundStatement | None = None
 
 
 class PreparedRequest(msgspec.Struct, array_like=True):

@@ -21,7 +21,7 @@ from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.gateway.tasks import Canceller
 from nodes.postgres.routines.discovery import ExecutionProfile
 from txstore.errors import StoreError
-from txstore.protocol.requests import Reply, Request
+from txstore.protocol.requests import Reply, Request, Statement
 
 
 class Services(ABC):
@@ -59,5 +59,5 @@ class Services(ABC):
         """Runs a one-shot request and calls `on_end` once. Returns the function to call if the client goes away."""
 
     @abstractmethod
-    def admit(self, request: Request, user: int | None = None) -> None:
-        """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""
+    def admit(self, statements: list[Statement], timeout_ms: int, user: int | None = None) -> None:
+        """Raises a StoreError if a call is malformed or too large, or the user or the node is at its limit."""

@@ -41,7 +41,7 @@ from nodes.sql.gather.reads import VALUE_BYTES, ReadContext
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
-from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PreparedRequest
+from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PlannedStatement, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, add_options, check_reserved_table, has_long_values, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.shard_map import ShardMap
@@ -116,6 +116,12 @@ class StatementProcessor:
         privileges. Otherwise that takes a round to `s0`.
         """
         level = self._access_level(statements, user)
+        first = statements[0]
+        if isinstance(first, PlannedStatement) and (known := first.bound) is not None:
+            first.bound = None
+            if level is not None and reads_latest and private is None:  # that plan leaves the grants to the shards
+                add_options(known, first)
+                return [known]
         if level is None:  # a newer catalog may know the role
             await self._refresh_roles(statements, user, deadline)
         is_current = level is None  # whether the catalog has caught up with `s0` during this call
@@ -140,15 +146,6 @@ class StatementProcessor:
             else:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
-
-    def adopt(self, statement: Statement, planned: BoundStatement, user: int) -> list[BoundStatement]:
-        """Works like `plan` for a statement that the short path has `planned` (known_statements.py).
-
-        That plan is of the node's catalog, and leaves the grants to the shards. So it must read the latest rows.
-        """
-        self.authorizer.assign_roles([statement], user)
-        add_options(planned, statement)
-        return [planned]
 
     async def wait_for_conversion(self, error: ErrorInfo, deadline: int, catalog_ts: int = 0) -> None:
         """Pauses a statement that needs a definition of an earlier version (ddl/conversion.py), or raises its error."""
@@ -254,15 +251,19 @@ class StatementProcessor:
         return f"s{live[(self._host.node - 1) % len(live)]}"
 
     def guess_shard(self, statement: Statement, user: int) -> int:
-        """Works like `only_shard` for a statement that is not planned yet. Returns 0 unless its plan is cached."""
+        """Returns the number of the user shard to which all keys of the statement belong.
+
+        Returns 0 if there is none, or if the statement has no plan yet.
+        """
+        if isinstance(statement, PlannedStatement) and statement.bound is not None:
+            return self._only_shard(statement.bound)
         statements = [replace(statement)]
         prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
         return (
-            self.only_shard(prepared.bound_statements[0]) if prepared is not None and prepared.bound_statements else 0
+            self._only_shard(prepared.bound_statements[0]) if prepared is not None and prepared.bound_statements else 0
         )
 
-    def only_shard(self, bound: BoundStatement) -> int:
-        """Returns the number of the user shard to which all keys of the statement belong, or else 0."""
+    def _only_shard(self, bound: BoundStatement) -> int:
         shards = self._host.shards
         if len(shards.live) == 1:
             return shards.live[0]

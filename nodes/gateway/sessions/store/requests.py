@@ -22,7 +22,6 @@ from nodes.gateway.sessions.base.scheduler import RunQueue
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, deadline_after
-from nodes.sql.plan import BoundStatement
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
@@ -53,21 +52,13 @@ class Requester:
         if interrupts is not None:
             self.loops = LoopFinder(partial(gateway.statistics.record_loop, user), lambda: self.comment)
 
-    async def submit(
-        self,
-        request: Request,
-        on_attempt: OnAttempt | None = None,
-        may_commit: bool = True,
-        planned: BoundStatement | None = None,
-    ) -> Reply:
+    async def submit(self, request: Request, on_attempt: OnAttempt | None = None, may_commit: bool = True) -> Reply:
         """Runs a one-shot request, and returns its reply with the results decoded.
 
-        Unless it `may_commit`, a statement that turns out to write fails instead. `planned` is as in
-        `StatementProcessor.adopt`.
+        Unless it `may_commit`, a statement that turns out to write fails instead.
         """
         one_shot = OneShotRequest(self.gateway, request, self.user, b"", None)
         one_shot.is_local = True
-        one_shot.planned = planned
         one_shot.on_attempt = on_attempt
         one_shot.snapshot.may_commit = may_commit
         one_shot.comment = self.comment

@@ -41,7 +41,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plan import BoundStatement, PlannedStatement
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.audit import VIA_SQL
@@ -141,7 +141,7 @@ class SessionRunner:
         is_committed_schema = block is None or not block.has_changed_schema
         if command.may_read_catalogs and is_committed_schema and (beside := await self._beside_block(block, command)):
             return self._rows_of(command, await self._fetch(command, beside, statement))
-        return await self._fetch_rows(block, command, statement, None)
+        return await self._fetch_rows(block, command, statement)
 
     def run_planned(self, command: SqlCommand, params: Params, planned: BoundStatement) -> Awaitable[ResultSet]:
         """Works like `run` for a statement that the short path has `planned`, and found to be allowed."""
@@ -149,7 +149,7 @@ class SessionRunner:
             block.has_queried = True
             if block.unfetched is not None:
                 block.unfetched.check_settings()
-        return self._fetch_rows(block, command, self._statement(command, params), planned)
+        return self._fetch_rows(block, command, self._statement(command, params, planned))
 
     async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
         """Returns how to run a statement outside the block's interactive transaction, or None if it must run in the
@@ -163,12 +163,10 @@ class SessionRunner:
             return partial(self._read_catalogs, block, command, described.columns)
         return partial(self._look_up, command) if described.description.only_changes_session else None
 
-    async def _fetch_rows(
-        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, planned: BoundStatement | None
-    ) -> ResultSet:
+    async def _fetch_rows(self, block: TransactionBlock | None, command: SqlCommand, statement: Statement) -> ResultSet:
         """Runs a statement in the way that the module's table gives, and prepares the reading of its further pages."""
         scope: ReadScope
-        fetch: Callable[..., Awaitable[list[Result]]]  # a `Fetch` that also takes a plan
+        fetch: Fetch
         if block is not None and not block.is_read_only:
             scope = block
             self._transactions.write_count += command.kind == CommandKind.WRITE
@@ -181,7 +179,7 @@ class SessionRunner:
         if shard:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
         else:
-            (result,) = await self._run_with_effects(command, [statement], partial(fetch, statement, planned))
+            (result,) = await self._run_with_effects(command, [statement], partial(fetch, statement))
         is_committed = (statement.writes or command.kind == CommandKind.WRITE) and not self._transactions.has_begun
         # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):
@@ -207,9 +205,7 @@ class SessionRunner:
         page = await self._fetch(command, fetch, paged)
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
-    async def _run_select(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, planned: BoundStatement | None = None
-    ) -> list[Result]:
+    async def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
         """Runs a SELECT outside a block. It is tried as a read, but may turn out to write or lock, as in a function.
 
         It then gets an interactive transaction. A one-shot request would commit before the rows are sent, and sending
@@ -220,7 +216,7 @@ class SessionRunner:
             try:
                 if key and statement.page is None:
                     return await self._read_under_key(key, scope, command, statement)
-                return await self._run_one_shot(scope, command, statement, planned)
+                return await self._run_one_shot(scope, command, statement)
             except SelectWrites as error:
                 if key and isinstance(error, SelectLocks):  # it locks through a view; the key stays for the next write
                     key = ""
@@ -254,9 +250,7 @@ class SessionRunner:
             raise outcome
         return outcome
 
-    async def _run_one_shot(
-        self, scope: ReadScope, command: SqlCommand, statement: Statement, planned: BoundStatement | None = None
-    ) -> list[Result]:
+    async def _run_one_shot(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
         """Runs a statement as a one-shot request. The first read chooses the snapshot of the `scope`.
 
         That is the snapshot of a read-only block, or of the statement's own further pages.
@@ -265,26 +259,24 @@ class SessionRunner:
         is_read_only = scope.is_read_only or statement.page is not None
         request = Request([statement], settings.timeout_ms, is_read_only or None)
         if command.kind == CommandKind.WRITE:
-            return await self._write(request, [command], planned)
+            return await self._write(request, [command])
         if scope.snapshot or settings[guc.AS_OF]:
             request.as_of = str(scope.snapshot or settings[guc.AS_OF])
         elif settings.reads_past:
             request.max_staleness_ms = int(settings[guc.STALENESS])
         request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
-        reply = await self._transactions.submit(request, [command], planned)
+        reply = await self._transactions.submit(request, [command])
         results = result_sets.results_of(reply)
         has_pages = bool(results[0].next) and not results[0].next.startswith(SPOOLED)
         if not scope.snapshot and reply.shards and (request.needs_snapshot_ts or has_pages):
             scope.snapshot = reply.ts
         return results
 
-    async def _write(
-        self, request: Request, commands: Sequence[SqlCommand], planned: BoundStatement | None = None
-    ) -> list[Result]:
+    async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
         """Sends a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL
         request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=self._locks.lock_fence)
-        reply = await self._transactions.submit(request, commands, planned)
+        reply = await self._transactions.submit(request, commands)
         self._on_committed(reply)
         # DDL returns no rows, so it does not matter if its results were lost.
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
@@ -362,11 +354,14 @@ class SessionRunner:
 
     # -- what a statement knows of its session
 
-    def _statement(self, command: SqlCommand, params: Params) -> Statement:
+    def _statement(self, command: SqlCommand, params: Params, planned: BoundStatement | None = None) -> Statement:
         """Returns the statement for the store, with all that travels with it from the session."""
         settings = self._settings
         block = self._transactions.block
-        statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
+        statement = Statement(command.sql) if planned is None else PlannedStatement(command.sql, bound=planned)
+        statement.params = [*params, *command.literals]
+        statement.as_text = True
+        statement.times = settings.times
         statement.context = settings.context
         statement.application = settings.application
         statement.origin = self._origin

@@ -32,7 +32,6 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
-from nodes.sql.plan import BoundStatement
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
@@ -151,19 +150,13 @@ class Transactions:
 
     # -- one-shot requests
 
-    async def submit(
-        self,
-        request: Request,
-        commands: Sequence[SqlCommand],
-        planned: BoundStatement | None = None,
-        reads_catalogs: bool = False,
-    ) -> Reply:
+    async def submit(self, request: Request, commands: Sequence[SqlCommand], reads_catalogs: bool = False) -> Reply:
         """Runs a one-shot request. It first waits for a permit, because a user may run only so many at once
         (`UserState.requests`).
 
         `commands` are those of its statements, so that the position of an error can refer to the client's text. A
         request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
-        node. `planned` is as in `StatementProcessor.adopt`.
+        node.
         """
         _check_size(request.statements)
         request.held_locks = self.locks.claims
@@ -180,7 +173,7 @@ class Transactions:
                 answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
                 return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
             may_commit = commands[0].kind != CommandKind.READ or bool(request.key)
-            return await self.requester.submit(request, self._channel.announce, may_commit, planned)
+            return await self.requester.submit(request, self._channel.announce, may_commit)
         except StoreError as error:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
             raise commands[failed_index].locate_error(error) from None
@@ -218,24 +211,19 @@ class Transactions:
             )
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
-    async def run_step(
-        self, block: TransactionBlock, command: SqlCommand, statement: Statement, planned: BoundStatement | None = None
-    ) -> list[Result]:
-        """Runs a statement in the block's interactive transaction, which it begins if necessary.
-
-        `planned` is as in `StatementProcessor.adopt`.
-        """
+    async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
+        """Runs a statement in the block's interactive transaction, which it begins if necessary."""
         self.require_writer()  # the user may have lost that right since BEGIN
         if command.kind != CommandKind.READ:
             self.on_write()
         _check_size([statement])
         try:
             self.interrupts.begin_request()
-            txn = block.txn or await self._begin(block, statement, planned)
+            txn = block.txn or await self._begin(block, statement)
             if block.savepoints:
                 self._prepare_savepoints(block, txn, statement)
             try:
-                return decoded(await self.interrupts.wait(self._run(txn, [statement], planned)))
+                return decoded(await self.interrupts.wait(self._run(txn, [statement])))
             finally:  # an error of the statement may come from early effects too
                 if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
                     block.unfetched.check_statement(txn.last_bound_statements)
@@ -258,10 +246,9 @@ class Transactions:
             reason = "the transaction was rolled back, because its statement was cancelled"
             block.abort_reason = sql_error("40000", reason)
 
-    async def _begin(self, block: TransactionBlock, first: Statement, planned: BoundStatement | None) -> InteractiveTxn:
+    async def _begin(self, block: TransactionBlock, first: Statement) -> InteractiveTxn:
         """Begins the block's interactive transaction. Its anchor is the shard that the `first` statement will use."""
-        planner = self.requester.gateway.statements
-        anchor = planner.guess_shard(first, self.user.account.id) if planned is None else planner.only_shard(planned)
+        anchor = self.requester.gateway.statements.guess_shard(first, self.user.account.id)
         priority = self._priority
         self._priority = b""
         block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority, anchor=anchor)
@@ -285,13 +272,13 @@ class Transactions:
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _run(self, txn: InteractiveTxn, statements: list[Statement], planned: BoundStatement | None) -> Future[Any]:
+    def _run(self, txn: InteractiveTxn, statements: list[Statement]) -> Future[Any]:
         """Starts the statements in the transaction, and returns the future of their results."""
         # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
         # hold locks, because even its reads take locks, which would stop the writers.
         txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
         results: Future[Any] = Future()
-        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve, planned)
+        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve)
         return results
 
     async def reserve_lock(self, request: Effect) -> None:
@@ -436,7 +423,7 @@ class Transactions:
     async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
         """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
         if last:
-            await self._run(txn, list(last), None)
+            await self._run(txn, list(last))
         self.interrupts.begin_commit()
         self._channel.announce(txn.id)
         lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
