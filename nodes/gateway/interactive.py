@@ -702,7 +702,6 @@ class InteractiveTxns:
         priority = priority or (ids.priority_of(txn) if is_remote else provisional_priority(txn))
         self.open[txn] = InteractiveTxn(self, txn, priority, is_remote)
         self.open[txn].only_waits = only_waits
-        self.open[txn].session.request_priority()  # it must count as old even if it only reads for a long time
         return self.open[txn]
 
     def _open_count(self, user: int) -> int:

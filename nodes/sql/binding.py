@@ -562,7 +562,7 @@ class Binder:
         assert self.plan.template is not None, "only a template has literals"
         casts = self.plan.template.casts
         count = len(texts)
-        if self._has_integer_literals and all(is_small_number(text) for text in texts):
+        if self._has_integer_literals and all(map(is_small_number, texts)):
             return True
         if not all(map(has_plain_form, self.plan.parameters[-count:], texts, strict=False)):
             return False

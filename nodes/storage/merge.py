@@ -83,7 +83,7 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
         merged = _concatenate(plan, rows)
         count = sum(response.row_count for response in rows.values())
     # The rows are still in the engine's form. The client gets them as PostgreSQL's texts, or as typed values.
-    if bound.as_text:
+    if bound.as_text and merged:
         merged = format_rows(merged, [column.type for column in bound.columns], bound.zone)
     elif plan.decode:
         merged = [_to_client_row(row, bound) for row in merged]

@@ -118,7 +118,7 @@ class ShardAccess(ABC):
     takes_locks: bool = False
 
     @abstractmethod
-    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+    def run(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
         """Runs one round until the tick `deadline`, and returns each shard's rows. Raises StalePlan or a StoreError."""
 
     @property
@@ -335,7 +335,7 @@ class LockingAccess(ShardAccess):
         """Returns the timestamp of the snapshot on which the running statement relies so far, or 0."""
         return self.repeatable_ts if self.snapshot is None else self.snapshot.ts
 
-    async def run(self, parts: FragmentsByShard, deadline: int, checks: FragmentsByShard | None = None) -> Rows:
+    def run(self, parts: FragmentsByShard, deadline: int, checks: FragmentsByShard | None = None) -> Awaitable[Rows]:
         """Runs a step, in which the `checks` of constraints follow the `parts`.
 
         If the statement relies on a snapshot, the step fails with `concurrent_update` when one of the `parts` locks a
@@ -345,8 +345,13 @@ class LockingAccess(ShardAccess):
         step = parts
         if ts:
             step = {shard: [_unchanged_since(fragment, ts) for fragment in parts[shard]] for shard in parts}
-        rows = await self.run_on_latest(together([step, checks]) if checks else step, deadline)
-        for fragments in parts.values() if self.snapshot is not None else ():
+        running = self.run_on_latest(together([step, checks]) if checks else step, deadline)
+        return running if self.snapshot is None else self._noting_locks(running, parts, ts)
+
+    async def _noting_locks(self, running: Awaitable[Rows], parts: FragmentsByShard, ts: int) -> Rows:
+        """Awaits the step of these `parts`, which relies on the snapshot `ts`, and adds to `statement_locks`."""
+        rows = await running
+        for fragments in parts.values():
             self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
             # A first fragment without SQL is a plan check. After the snapshot was taken, it locks tables that the
             # statement's code has reached only since then.
@@ -748,8 +753,8 @@ class LatestAccess(ShardAccess):
     def __init__(self, locking: LockingAccess) -> None:
         self._locking = locking
 
-    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        return await self._locking.run_on_latest(parts, deadline)
+    def run(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
+        return self._locking.run_on_latest(parts, deadline)
 
 
 class CheckingAccess(ShardAccess):
@@ -759,12 +764,10 @@ class CheckingAccess(ShardAccess):
         self._locking = locking
         self._counts = {shard: len(fragments) for shard, fragments in checks.items()}
 
-    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+    def run(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
         starts = {shard: len(fragments) - self._counts.get(shard, 0) for shard, fragments in parts.items()}
         writes = {shard: parts[shard][:start] for shard, start in starts.items()}
-        return await self._locking.run(
-            writes, deadline, {shard: parts[shard][start:] for shard, start in starts.items()}
-        )
+        return self._locking.run(writes, deadline, {shard: parts[shard][start:] for shard, start in starts.items()})
 
 
 class PreparingAccess(ShardAccess):
@@ -774,10 +777,10 @@ class PreparingAccess(ShardAccess):
         self.has_run = False
         self._locking = locking
 
-    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+    def run(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:
         assert not self.has_run, "a second round would take the votes back"
         self.has_run = True
-        return await self._locking.run_and_prepare(parts, deadline)
+        return self._locking.run_and_prepare(parts, deadline)
 
 
 class TxnSnapshotAccess(ShardAccess):

@@ -63,13 +63,14 @@ from nodes.gateway.execution.scans import add_unions
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.state import Execution
-from nodes.gateway.execution.statements import Rows, parts_of
+from nodes.gateway.execution.statements import Rows, are_direct, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.fragments import ShardRows
+from nodes.sql.inline.evaluation import NeedsPostgres
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, PlanKind
 from nodes.workers.tasks import results_too_large
@@ -225,8 +226,6 @@ class StatementRun:
         if bound_statements[0].is_explained and explain.adapt_to_isolation(first, bound_statements[0]):
             raise Restart(Reason.TOO_LARGE)
         search = isolation.choose_search(first.isolation, bound_statements, self._abandoned)
-        if search is not Search.UNDER_LOCKS and all(map(isolation.is_plain_query, bound_statements)):
-            return Search.WITHOUT_LOCKS
         if search is not Search.IN_SNAPSHOT:
             return search
         # Only a gathered plan can search a snapshot, and the restart in pages makes one.
@@ -396,11 +395,14 @@ class Searcher:
         finally:
             locking.snapshot = None
 
-    async def _under_locks(self, bound_statements: list[BoundStatement]) -> Results:
+    def _under_locks(self, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
         """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
+        if are_direct(bound_statements):  # a single step that fails undoes itself
+            return self.executor.run_direct(bound_statements)
+        return self._in_steps(bound_statements)
+
+    async def _in_steps(self, bound_statements: list[BoundStatement]) -> Results:
         access = self.access
-        if all(bound.is_direct for bound in bound_statements):  # a single step that fails undoes itself
-            return await self.executor.run_direct(bound_statements)
         for bound in bound_statements if access.repeatable_ts else ():
             if bound.gathered is not None:
                 bound.gathered = isolation.without_index_only_reads(bound.gathered)
@@ -427,6 +429,7 @@ class Executor:
     def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, catalog_ts: int = 0) -> None:
         self.running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False  # whether code may change the schema
+        self.may_use_postgres = True  # otherwise a gathered statement raises NeedsPostgres if its inline plan fails
         self.recorded: list[Replayed] = []  # the statements to replay if it has done so (replay.py)
         self.replay_failures: list[ReplayFailure] = []  # of the statement's earlier replays
         self._gateway = gateway
@@ -436,10 +439,11 @@ class Executor:
         self._catalog_ts = catalog_ts
         self._searches: TxnSnapshotAccess | None = None  # while it searches IN_SNAPSHOT
 
-    async def run(self, bound_statements: list[BoundStatement]) -> Results:
+    def run(self, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
-        if all(bound.is_direct for bound in bound_statements):
-            return await self.run_direct(bound_statements)
+        return self.run_direct(bound_statements) if are_direct(bound_statements) else self._in_turn(bound_statements)
+
+    async def _in_turn(self, bound_statements: list[BoundStatement]) -> Results:
         self._access.expect_several_rounds()
         # If the batch runs again, its later statements must not reuse the values that they have drawn before, because
         # an earlier statement may call setval.
@@ -531,7 +535,8 @@ class Executor:
         bound.outcome.evaluator = EvaluatedBy.POSTGRES  # unless its inline plan succeeds
         execution = Execution(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
-            return await execution.complete(_MAINTENANCE.get(bound.kind, _evaluate_gathered))
+            evaluate = _MAINTENANCE.get(bound.kind) or partial(_evaluate_gathered, self.may_use_postgres)
+            return await execution.complete(evaluate)
         code = CodeRunner(execution, [], self.replay_failures)
         result = await code.run()
         if code.replay and not self.may_replay:
@@ -553,7 +558,7 @@ class Executor:
             self._searches = None
 
 
-async def _evaluate_gathered(execution: Execution) -> GatherResult:
+async def _evaluate_gathered(may_use_postgres: bool, execution: Execution) -> GatherResult:
     """Evaluates a statement without code and writes its changes, in the first way that works: by its inline plan, or
     in PostgreSQL with its rows in memory, in the cached tables, or in temporary files.
 
@@ -564,7 +569,7 @@ async def _evaluate_gathered(execution: Execution) -> GatherResult:
     bound = execution.bound
     reads = execution.reads
     cache = gateway.table_cache
-    is_cacheable = may_use_cache(execution)
+    is_cacheable = may_use_postgres and may_use_cache(execution)
     outcome = await on_cached_tables(execution) if is_cacheable and cache.was_large(bound.text) else None
     if outcome is not None:
         return outcome
@@ -578,6 +583,8 @@ async def _evaluate_gathered(execution: Execution) -> GatherResult:
             execution.checks += run.checks
             is_large = reads.row_count >= gateway.host.constants.table_cache_rows
             return GatherResult(row_count=run.row_count, effects=bound.outcome.effects)
+        if not may_use_postgres:
+            raise NeedsPostgres("the event loop cannot evaluate it")
         gathering = Gathering(execution)
         outcome = await gathering.in_memory()
         if outcome is None and bound.fragments:

@@ -1,7 +1,7 @@
 """Sends the rounds of an inline plan to the shards (nodes/sql/inline/).
 
 An *inline plan* lets the gateway's event loop evaluate a small gathered statement itself, without a worker process and
-PostgreSQL. executor.py and the known statements try it first. It *falls back* to PostgreSQL if it fails, takes too
+PostgreSQL. executor.py tries it first. It *falls back* to PostgreSQL if it fails, takes too
 long, or meets a value that only PostgreSQL can judge.
 
 *Invariant*: a function that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
@@ -18,9 +18,7 @@ from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import try_inline
-from nodes.gateway.execution.union_searches import with_unions
 from nodes.sql.fragments import ShardRows
-from nodes.sql.gather import rows
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.inline.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.inline.searches import SelectRun, search_operators
@@ -68,16 +66,6 @@ async def run_inline_plan(
         context = msgspec.structs.replace(context, at_snapshot=in_snapshot)
         run = await _search(reads, plan.search, ChangeRun(plan, gathered, context))
     return run
-
-
-async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:
-    """Returns the rows of a SELECT that has an inline plan, or None if that falls back."""
-    if gathered.plan.unions:
-        gathered = msgspec.structs.replace(gathered, plan=await with_unions(reads, context, gathered))
-    plan = gathered.plan.inline_plan
-    assert isinstance(plan, InlineSelect), "a known read has an inline plan"
-    run = await _search(reads, plan, SelectRun(plan, gathered, context))
-    return None if run is None else run.result
 
 
 async def _search(reads: ShardReads, search: InlineSelect, run: PlanRun) -> PlanRun | None:

@@ -53,6 +53,8 @@ def choose_search(level: Isolation, bound_statements: list[BoundStatement], aban
     # The pages of a result are separate calls, which fit together only under locks.
     if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
         return Search.UNDER_LOCKS
+    if all(map(is_plain_query, bound_statements)):
+        return Search.WITHOUT_LOCKS
     if len(bound_statements) == 1 and _only_adds_rows(bound_statements[0]):
         return Search.UNDER_LOCKS
     if len(bound_statements) == 1 and not abandoned and searches_by_key(bound_statements[0]):

@@ -17,31 +17,26 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.limits import may_run_inline
-from nodes.gateway.dispatch.reads import ReadMode, Rows
+from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution.access import SnapshotAccess
-from nodes.gateway.execution.inline_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
+from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.inline_plans import MAX_FALLBACKS, RETRY_EVERY
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.shard_reads import ShardReads
-from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, must_check_grants, parts_of
+from nodes.gateway.execution.statements import TIME_BUDGET_MS, must_check_grants
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.statistics.loops import LoopFinder
-from nodes.gateway.tasks import Future, Task
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
-from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter, split_text
-from nodes.sql.plan import BoundStatement, Caller, GatherPlan, GatherStatement, InlineSelect, PlanKind
+from nodes.sql.plan import BoundStatement, Caller, GatherPlan, InlineSelect, PlanKind
 from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
-from nodes.sql.values.text_format import writers_for, written_rows
-from nodes.storage.merge import results_of
-from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
 from txstore.protocol.lexer import PADDING
-from txstore.protocol.requests import Statement, StatementContext, TxnState, Value
+from txstore.protocol.requests import Result, Statement, StatementContext, TxnState, Value
 from txstore.protocol.roles import NAME_BYTES
 
 KNOWN_BYTES = 64 << 20
@@ -57,8 +52,8 @@ class KnownStatement:
     """A statement that is ready to be bound and run.
 
     It serves all texts that differ from `sample` only in the literals of the plan's template, if it has one. If it
-    `needs_grants`, its role may run it only because of GRANTs, which the shards then confirm. `writers` turn the values
-    of its columns into text, and `description` is its RowDescription message.
+    `needs_grants`, its role may run it only because of GRANTs, which the shards then confirm. `description` is its
+    RowDescription message.
     """
 
     def __init__(
@@ -68,7 +63,6 @@ class KnownStatement:
         self.is_read = bound.reads_only  # it takes no locks
         self._is_simple_read = bound.reads_only and (bound.gathered is None or _is_inline_read(bound.gathered.plan))
         self.columns = list(plan.columns)
-        self.writers = writers_for([column.type for column in plan.columns], plan.times.zone)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
         self.declined = 0  # how many of its latest runs in a row have declined
         self._binder = binder
@@ -254,7 +248,7 @@ def _is_inline_read(plan: GatherPlan) -> bool:
 
 
 class ReadRun:
-    """Runs a known read once, without locks. Call `start`, await its future, and then call `finish`.
+    """Has the `Executor` evaluate a known read once, without locks and without PostgreSQL.
 
     `txn` is the id of the transaction beside which it runs, or "".
     """
@@ -266,76 +260,30 @@ class ReadRun:
         self._user = user
         self._txn = txn
         self.begun_us = gateway.host.env.clock_us()
-        self._done: Future[None] = Future()
-        self._by_shard: Rows | None = None  # the shards' answers, if they have run the statement themselves
-        self._selected: list[list[Value]] | None = None  # the rows of an inline plan
 
-    def start(self, deadline: int) -> Future[None]:
-        """Sends the read. The future ends without an error when it has its rows or has declined."""
-        if (gathered := self.bound.gathered) is None:
-            parts = parts_of([self.bound])
-            self._gateway.reads.begin(parts, deadline, None, self._on_rows, _ignore, None, self._user, ReadMode.LATEST)
-        else:
-            Task(self._select(gathered, deadline), self._done.resolve)
-        return self._done
+    async def rows(self, deadline: int, loops: LoopFinder | None) -> list[list[Value]] | None:
+        """Returns the rows as texts, and counts the run, also in its session's `loops`. Returns None if it declines.
 
-    def _on_rows(self, ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
-        if error is None and stale < 0:
-            self._by_shard = rows
-        self._done.resolve()
-
-    async def _select(self, gathered: GatherStatement, deadline: int) -> None:
-        """Runs the inline plan. A large read declines, so that the general way can tell the table cache of it."""
+        A large read declines, so that the general way can count its memory, and tell the table cache of it.
+        """
         gateway = self._gateway
+        host = gateway.host
         access = SnapshotAccess(gateway.reads, self._user)
-        access.mode = ReadMode.MULTI_ROUND
-        reads = ShardReads(gateway.statements, access, self._user, deadline)
-        reads.rely_on_plan(self.bound)
-        context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.gather_rows)
-        try:
-            selected = await select_rows(reads, context, gathered)
-            if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:
-                await reads.validate_plan()
-                reads.record()
-                self.bound.outcome.rows_read = reads.row_count
-                self._selected = selected
-        except StoreError, StalePlan:
-            return
-
-    def finish(self, loops: LoopFinder | None) -> list[list[Value]] | None:
-        """Returns the rows as texts, and counts the run, also in its session's `loops`. Returns None if it declines."""
-        try:
-            rows = self._rows()
-        except StoreError, BudgetExceeded:
-            rows = None
-        self.known.declined += 1
-        if rows is not None:
-            host = self._gateway.host
-            seconds = (host.env.clock_us() - self.begun_us) / 1e6
-            self.known.declined = 0
-            self.bound.outcome.row_count = len(rows)
-            self._gateway.statistics.record_run(
-                [self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops
-            )
-            host.counts.add(Tally.READ)
-            host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
-        return rows
-
-    def _rows(self) -> list[list[Value]] | None:
-        """Returns the rows as texts, or None if the read has failed, or they are too many for the event loop."""
-        if self._selected is not None:
-            return written_rows(self._selected, self.known.writers)
-        by_shard = self._by_shard
-        if by_shard is None or sum([len(encoded) for encoded in by_shard.values()]) > MAX_MERGED_BYTES:
-            return None
-        if len(by_shard) == 1:
-            answer = decode_rows(by_shard.popitem()[1])[0]
-            self.bound.outcome.rows_read = answer.scanned
-            return written_rows(answer.rows, self.known.writers)
+        access.mode = ReadMode.LATEST
+        executor = Executor(gateway, access, self._user, deadline)
+        executor.may_use_postgres = False
         self.bound.as_text = True
-        with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-            return results_of([self.bound], {shard: decode_rows(rows) for shard, rows in by_shard.items()})[0].rows
-
-
-def _ignore(canceller: object) -> None:
-    """Drops the function that would cancel a known read. Such a read has a near deadline, so nobody cancels it."""
+        self.known.declined += 1
+        try:
+            results = await executor.run([self.bound])
+        except StoreError, StalePlan:
+            return None
+        result = results[0] if isinstance(results, list) else None
+        if not isinstance(result, Result) or self.bound.outcome.rows_read >= host.constants.table_cache_rows:
+            return None
+        self.known.declined = 0
+        seconds = (host.env.clock_us() - self.begun_us) / 1e6
+        gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops)
+        host.counts.add(Tally.READ)
+        host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
+        return result.rows

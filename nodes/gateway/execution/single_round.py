@@ -20,7 +20,7 @@ from nodes.gateway.execution import isolation
 from nodes.gateway.execution.inline_plans import VALUE_ERRORS, as_result, draw, drawn_values
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import plan_check, with_grants
-from nodes.gateway.execution.statements import Rows, decoded, parts_of, try_inline
+from nodes.gateway.execution.statements import Rows, are_direct, decoded, parts_of, try_inline
 from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
@@ -49,7 +49,7 @@ async def single_round(
     # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
     if first.isolation is not Isolation.SERIALIZABLE and any(map(isolation.locks_pushed_range, bound_statements)):
         return None
-    if all(planned.is_direct for planned in bound_statements):
+    if are_direct(bound_statements):
         return SingleRound(bound_statements, parts_of(bound_statements))
     if bound.gathered is None or len(bound_statements) > 1 or not may_be_inline:
         return None

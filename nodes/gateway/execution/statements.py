@@ -440,24 +440,28 @@ def _merge_inline(bound_statements: list[BoundStatement], rows: Rows) -> Results
     """Merges the rows on the event loop. Returns None if they are too many, or if that takes too long."""
     if sum(map(_bytes_of, rows.values())) > MAX_MERGED_BYTES:
         return None
+    LOOP_BUDGET.begin(TIME_BUDGET_MS)
     try:
-        with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-            return results_of(bound_statements, {shard: decoded(part) for shard, part in rows.items()})
+        return results_of(bound_statements, {shard: decoded(part) for shard, part in rows.items()})
     except BudgetExceeded:
         return None
+    finally:
+        LOOP_BUDGET.end()
 
 
 def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:
     """Evaluates a part of an inline plan over `size` bytes. Returns None if it fails or is too much for the loop."""
     if size > MAX_MERGED_BYTES:
         return None
+    LOOP_BUDGET.begin(TIME_BUDGET_MS)
     try:
-        with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-            return evaluate()
+        return evaluate()
     except FALLBACKS:
         return None
     except Exception as error:  # a statement that triggers a bug must not crash the node
         raise internal_error(error) from error
+    finally:
+        LOOP_BUDGET.end()
 
 
 def keys_written_by(bound: BoundStatement) -> Tuples:
@@ -481,6 +485,10 @@ def _bytes_of(rows: list[ShardRows] | Raw) -> int:
 def decoded(rows: list[ShardRows] | Raw) -> list[ShardRows]:
     """Returns one shard's answer as the rows of each fragment, whether or not it is still encoded."""
     return decode_rows(rows) if isinstance(rows, Raw) else rows
+
+
+def are_direct(bound_statements: list[BoundStatement]) -> bool:
+    return all([bound.is_direct for bound in bound_statements])  # noqa: C419
 
 
 def parts_of(bound_statements: Sequence[BoundStatement]) -> dict[str, list[Fragment]]:

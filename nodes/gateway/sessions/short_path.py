@@ -200,10 +200,8 @@ class ShortPath:
         """Runs a read and sends its answer, except for ReadyForQuery. Returns False if the read declines."""
         session = self._session
         session.mark_active(self._sql, self._comment)
-        await read.start(
-            session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
-        )
-        if (rows := read.finish(session.transactions.requester.loops)) is None:
+        deadline = session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
+        if (rows := await read.rows(deadline, session.transactions.requester.loops)) is None:
             # The general way then reports the timeout without a request or a transaction that would count it.
             if session.transactions.block is None and session.transactions.interrupts.is_overdue:
                 session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)

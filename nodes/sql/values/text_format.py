@@ -148,16 +148,7 @@ _WRITERS: dict[str, Converter] = {
 
 
 def format_rows(rows: list[list[Value]], column_types: list[str], zone: str) -> list[list[Value]]:
-    """Returns a copy of the engine's rows, in which each value is a text or None."""
-    return written_rows(rows, writers_for(column_types, zone))
-
-
-def writers_for(column_types: list[str], zone: str) -> list[Converter]:
-    """Returns for each column the function that writes its values other than NULL. `zone` is "" for UTC."""
+    """Returns a copy of the engine's rows, in which each value is a text or None. `zone` is "" for UTC."""
     by_type = _WRITERS | {schema.TIMESTAMPTZ: partial(datetimes.local_text, zone=zone)} if zone else _WRITERS
-    return [by_type.get(type, str) for type in column_types]
-
-
-def written_rows(rows: list[list[Value]], writers: list[Converter]) -> list[list[Value]]:
-    """Does what `format_rows` does, with the result of `writers_for`."""
+    writers = [by_type.get(type, str) for type in column_types]
     return [[None if value is None else writers[position](value) for position, value in enumerate(row)] for row in rows]

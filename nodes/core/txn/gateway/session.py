@@ -86,7 +86,6 @@ class TxnSession:
     ) -> None:
         self.txn = txn
         self.priority = priority
-        self._needs_timestamp = not has_timestamp(priority)  # and has not asked for it yet
         self._outdated_shards: list[str] = []  # they know only the provisional priority
         self.state = SessionState.OPEN
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
@@ -108,14 +107,10 @@ class TxnSession:
         self._deadline = 0
         self._step_shards: list[str] = []
         self._callback: StepCallback | None = None
+        if not has_timestamp(priority):  # it must count as old even if it only reads for a long time
+            sender.timestamp(self._on_timestamp)
 
     # -- priority
-
-    def request_priority(self) -> None:
-        """Asks the oracle for the time that replaces a provisional priority, unless it has done so."""
-        if self._needs_timestamp:
-            self._needs_timestamp = False
-            self._sender.timestamp(self._on_timestamp)
 
     def _on_timestamp(self, ts: int) -> None:
         """A shard that has not answered gets the priority at once, because the step may stand in a queue. The others
@@ -158,7 +153,6 @@ class TxnSession:
         self._prepares = prepares
         self._needs_two_phases |= prepares
         self._is_giving_way = False
-        self.request_priority()
         for shard, fragments in parts.items():
             self.statement_shards[shard] = None
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
