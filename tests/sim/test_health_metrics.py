@@ -134,7 +134,7 @@ def test_a_statement_timeout_is_counted_as_such(server: SimServer, texts: list[s
 
 @pytest.mark.parametrize("timeout_ms", ["100", "700"], ids=["on the short path", "in the general way"])
 def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: str) -> None:
-    def wait_until(read: ReadRun, deadline: int) -> Future[None]:
+    def wait_until(read: ReadRun, deadline: int, loops: object) -> Future[None]:
         ended = Future[None]()
         server.driver.env.call_later((deadline - server.driver.now) * TICK_MS, ended.resolve)
         return ended
@@ -146,6 +146,6 @@ def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: st
     query = "SELECT balance FROM accounts WHERE id = 1"
     run(session, query)
     before = Counter(server.driver.counts.outcomes[RequestKind.READ])
-    with patch.object(ReadRun, "start", wait_until), patch.object(server.driver.gateway.reads, "begin", never_answer):
+    with patch.object(ReadRun, "rows", wait_until), patch.object(server.driver.gateway.reads, "begin", never_answer):
         assert run(session, query) == ["57014"]
     assert Counter(server.driver.counts.outcomes[RequestKind.READ]) - before == {"timed_out": 1}

@@ -222,7 +222,8 @@ class SessionManager:
         channel = server.channels[request.pid]
         fatal: FatalError | None = None
         try:
-            await self._serve(server, user, channel, request)
+            session = await self._open_session(server, user, channel, request)
+            await ProtocolHandler(channel, session).run()
         except ClientDisconnected:
             pass
         except FatalError as error:
@@ -234,15 +235,17 @@ class SessionManager:
             message = f"a bug, which the log of n{self._host.node} describes, ends the connection"
             fatal = FatalError(f"{message}; the outcome is unknown", "XX000")
         try:
-            if (session := server.sessions.pop(request.pid, None)) is not None:
-                await session.close()
+            if (opened := server.sessions.pop(request.pid, None)) is not None:
+                await opened.close()
         finally:
             del server.channels[request.pid]
             if fatal is not None:
                 channel.send(messages.error_response(fatal.fields))
             channel.close()
 
-    async def _serve(self, server: _Server, user: UserState, channel: Channel, request: relay.Open) -> None:
+    async def _open_session(
+        self, server: _Server, user: UserState, channel: Channel, request: relay.Open
+    ) -> SqlSession:
         try:
             database = await databases.find(self._gateway, request.database)
             session = server.sessions[request.pid] = SqlSession(user, request.pid, channel, self._hub, database)
@@ -252,7 +255,7 @@ class SessionManager:
             server.link.send(relay.Refused(request.pid, str(error)))
             raise
         channel.send(messages.framed(b"K", request.cancel_key))  # BackendKeyData
-        await ProtocolHandler(channel, session).run()
+        return session
 
     def _disconnect(self, server: _Server, pid: int, grace_ms: int) -> None:
         """Tells a session that its client has gone. A statement that still runs after `grace_ms` is cancelled."""
