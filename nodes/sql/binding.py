@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from nodes.sql import keys
 from nodes.sql.fragments import Fragment
-from nodes.sql.literals import has_plain_form
+from nodes.sql.literals import SplitText, as_parameter, has_plain_form
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plan import (
     EXPLAIN_COLUMNS,
@@ -478,7 +478,7 @@ def _is_checked_first(plan: Plan) -> bool:
 def _has_integer_literals(plan: Plan) -> bool:
     """Returns whether this is a template whose literals are all INT or BIGINT, without a cast that may fail.
 
-    Any number of up to nine digits is then a valid value, so `Binder.takes_literals` need not convert it.
+    Any number of up to nine digits is then a valid value, so `Binder.literals_of` need not convert it.
     """
     if plan.template is None or plan.template.casts.current:
         return False
@@ -553,17 +553,23 @@ class Binder:
             bound.searched_table = plan.pushdown.table if isinstance(plan.pushdown, SearchPlan) else None
         return bound
 
-    def takes_literals(self, texts: list[str]) -> bool:
-        """Returns whether this template may run with these values of its literals.
+    def literals_of(self, text: SplitText) -> list[str] | None:
+        """Returns the last parameters of this template for a text of its shape, or None if it may not run with them.
 
-        It may if PostgreSQL would certainly accept each one, and give it the same meaning. Otherwise the statement's
+        It may if PostgreSQL would certainly accept each value, and give it the same meaning. Otherwise the statement's
         own text must be analysed, which gives PostgreSQL's error (literals.py).
         """
-        assert self.plan.template is not None, "only a template has literals"
-        casts = self.plan.template.casts
+        template = self.plan.template
+        assert template is not None, "only a template has literals"
+        texts = text.values(template)
+        if texts is None or (self._has_integer_literals and all(map(is_small_number, texts))):
+            return texts
+        if not self._takes_literals(texts, template.casts):
+            return None
+        return list(map(as_parameter, self.plan.parameters[-len(texts) :], texts, strict=False))
+
+    def _takes_literals(self, texts: list[str], casts: ShardSql) -> bool:
         count = len(texts)
-        if self._has_integer_literals and all(map(is_small_number, texts)):
-            return True
         if not all(map(has_plain_form, self.plan.parameters[-count:], texts, strict=False)):
             return False
         try:

@@ -16,7 +16,7 @@ from nodes.lru import LruCache
 from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
-from nodes.sql.literals import SplitText, as_parameter, split_text
+from nodes.sql.literals import SplitText, split_text
 from nodes.sql.plan import BoundStatement, Caller, GatherPlan, Plan, PlanKind, PreparedRequest, Template
 from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.schema import TableDef
@@ -105,15 +105,10 @@ def _template_key(statement: Statement, split: SplitText, template: Template) ->
 
 def _with_literals(statement: Statement, split: SplitText, binder: Binder) -> Statement | None:
     """Returns the statement with its literals as further parameters, or None if the template does not take them."""
-    assert binder.plan.template is not None, "the plan is a template"
-    values = split.values(binder.plan.template)
+    values = binder.literals_of(split)
     if values is None or len(statement.params) + len(values) != len(binder.plan.parameters):
         return None
-    if not binder.takes_literals(values):
-        return None
-    types = binder.plan.parameters[-len(values) :]
-    parameters = [as_parameter(types[position], value) for position, value in enumerate(values)]
-    return replace(statement, params=[*statement.params, *parameters])
+    return replace(statement, params=[*statement.params, *values])
 
 
 def fitted(statement: Statement, binder: Binder) -> Statement | None:

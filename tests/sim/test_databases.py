@@ -219,9 +219,9 @@ def test_a_shard_checks_a_plan_without_tables_only_if_an_overload_is_possible(si
 
     def is_checked(columns: str) -> bool:
         reads = simulation.cluster.drivers()[0].gateway.reads
-        with patch.object(reads, "begin", wraps=reads.begin) as begin:
+        with patch.object(reads, "read", wraps=reads.read) as read:
             assert isinstance(run(simulation, f"SELECT {columns}", TENANT), list), columns
-        parts = [part for call in begin.call_args_list for shard, part in call.args[0].items() if shard != "s0"]
+        parts = [part for call in read.call_args_list for shard, part in call.args[0].items() if shard != "s0"]
         return any(not fragment.sql for part in parts for fragment in part)  # a check is a fragment without SQL
 
     assert is_checked("cbrt(8)")

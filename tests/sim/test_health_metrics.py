@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -139,13 +138,15 @@ def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: st
         server.driver.env.call_later((deadline - server.driver.now) * TICK_MS, ended.resolve)
         return ended
 
-    def never_answer(parts: Any, deadline: int, as_of: Any, on_done: Any, add_canceller: Any, *options: Any) -> None:
-        add_canceller(lambda: None)
+    def never_answer(*arguments: object) -> Future[None]:
+        unanswered = Future[None]()
+        unanswered.cancellers.append(lambda: None)
+        return unanswered
 
     session = server.connect(statement_timeout=timeout_ms)
     query = "SELECT balance FROM accounts WHERE id = 1"
     run(session, query)
     before = Counter(server.driver.counts.outcomes[RequestKind.READ])
-    with patch.object(ReadRun, "rows", wait_until), patch.object(server.driver.gateway.reads, "begin", never_answer):
+    with patch.object(ReadRun, "rows", wait_until), patch.object(server.driver.gateway.reads, "read", never_answer):
         assert run(session, query) == ["57014"]
     assert Counter(server.driver.counts.outcomes[RequestKind.READ]) - before == {"timed_out": 1}

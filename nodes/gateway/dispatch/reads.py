@@ -47,7 +47,6 @@ RESEND_TICKS = 20
 Rows = dict[str, msgspec.Raw]  # each shard's rows, encoded as in SnapshotRows
 AddCanceller = Callable[[Canceller], None]  # receives the function that stops a read
 Parts = dict[str, list[Fragment]]  # the fragments that each shard runs
-ReadCallback = Callable[[int, Rows, StoreError | None, int], None]  # see `LeaderRead`
 
 
 class ReadMode(Enum):
@@ -142,7 +141,7 @@ class LeaderRead:
         """Returns whether the read asks only one shard, and for so few keys that its leader can answer without a
         worker.
         """
-        return len(self._parts) == 1 and all(may_run_inline(part.fragments) for part in self._parts.values())
+        return len(self._parts) == 1 and may_run_inline(next(iter(self._parts.values())).fragments)
 
     def on_rows(self, message: SnapshotRows) -> None:
         """Takes one shard's rows, and ends the read when it has those of all."""
@@ -312,15 +311,45 @@ class ReadRouter:
     ) -> tuple[int, Rows]:
         """Reads the `parts` in one round. Returns a timestamp, and each shard's rows at that timestamp.
 
-        It reads the present, unless `as_of` names a past time or `staleness` allows one. `deadline` is a tick. Raises
-        StalePlan if a shard refuses the plan, or else a StoreError.
+        It reads the present, unless `as_of` names a past time or `staleness` allows one. Replicas answer if they have
+        such a snapshot, and otherwise the leaders. `deadline` is a tick. Raises StalePlan if a shard refuses the plan,
+        or else a StoreError.
         """
+        if staleness is not None and (closed := self._closed.find(parts, staleness)):
+            answered: Future[Rows | None] = Future()
+            self._read_from_replicas(parts, closed, deadline, answered.resolve, answered.cancellers.append, user)
+            if (replica_rows := await answered) is not None:
+                return min(closed.values()).ts, replica_rows
+            mode, txn = ReadMode.SNAPSHOT, b""
+        request_id = self._next_request_id()
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
 
+        def try_followers(ts: int, on_rows: Callable[[Rows | None], None]) -> bool:
+            past = self._closed.find_past(parts, ts)
+            if past is not None:
+                self._read_from_replicas(parts, past, deadline, on_rows, done.cancellers.append, user)
+            return past is not None
+
         def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+            self.running.pop(request_id, None)
+            self._observe(ts)
             done.resolve((ts, rows, error, stale))
 
-        self.begin(parts, deadline, as_of, on_done, done.cancellers.append, staleness, user, mode, txn)
+        done.cancellers.append(partial(self._cancel, request_id))
+        self.running[request_id] = run = LeaderRead(
+            self._host,
+            request_id,
+            parts,
+            deadline,
+            as_of,
+            on_done,
+            try_followers,
+            user,
+            local=self._local,
+            mode=mode,
+            txn=txn,
+        )
+        run.begin(self._newest_ts())
         ts, rows, error, stale = await done
         if stale >= 0:
             raise StalePlan(stale)
@@ -350,37 +379,6 @@ class ReadRouter:
             raise NotFound(f"there is no shard {name[:40]!r} with rows of tables: those are {live}")
         return number
 
-    def begin(
-        self,
-        parts: Parts,
-        deadline: int,
-        as_of: AsOf | None,
-        callback: ReadCallback,
-        add_canceller: AddCanceller,
-        staleness: StalenessBound | None = None,
-        user: int = 0,
-        mode: ReadMode = ReadMode.SNAPSHOT,
-        txn: bytes = b"",
-    ) -> None:
-        """Starts a read like `read`, which ends with `callback` (see `LeaderRead`).
-
-        It asks replicas if they have a snapshot that satisfies `staleness`, and the leaders otherwise or if the
-        replicas fail.
-        """
-        closed = None if staleness is None else self._closed.find(parts, staleness)
-        if not closed:
-            self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user, mode, txn)
-            return
-        ts = min(closed.values()).ts
-
-        def on_done(rows: Rows | None) -> None:
-            if rows is None:
-                self._read_from_leaders(parts, deadline, as_of, callback, add_canceller, user)
-            else:
-                callback(ts, rows, None, -1)
-
-        self._read_from_replicas(parts, closed, deadline, on_done, add_canceller, user)
-
     def tick(self) -> None:
         self._local.tick()
         for read in list(self.running.values()):
@@ -405,48 +403,6 @@ class ReadRouter:
 
         add_canceller(partial(self._cancel, request_id))
         self.running[request_id] = FollowerRead(self._host, request_id, parts, closed, deadline, on_done, user)
-
-    def _read_from_leaders(
-        self,
-        parts: Parts,
-        deadline: int,
-        as_of: AsOf | None,
-        callback: ReadCallback,
-        add_canceller: AddCanceller,
-        user: int,
-        mode: ReadMode = ReadMode.SNAPSHOT,
-        txn: bytes = b"",
-    ) -> None:
-        """Starts a LeaderRead. It still tries replicas first for a past time that all shards have closed."""
-        request_id = self._next_request_id()
-
-        def try_followers(ts: int, on_done: Callable[[Rows | None], None]) -> bool:
-            closed = self._closed.find_past(parts, ts)
-            if closed is not None:
-                self._read_from_replicas(parts, closed, deadline, on_done, add_canceller, user)
-            return closed is not None
-
-        def on_done(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
-            self.running.pop(request_id, None)
-            self._observe(ts)
-            callback(ts, rows, error, stale)
-
-        add_canceller(partial(self._cancel, request_id))
-        run = LeaderRead(
-            self._host,
-            request_id,
-            parts,
-            deadline,
-            as_of,
-            on_done,
-            try_followers,
-            user,
-            local=self._local,
-            mode=mode,
-            txn=txn,
-        )
-        self.running[request_id] = run
-        run.begin(self._newest_ts())
 
     def _cancel(self, request_id: int) -> None:
         """Cancels a read at its shards."""

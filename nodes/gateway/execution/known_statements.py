@@ -29,7 +29,7 @@ from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
-from nodes.sql.literals import SplitText, as_parameter, split_text
+from nodes.sql.literals import SplitText, split_text
 from nodes.sql.plan import BoundStatement, Caller, GatherPlan, InlineSelect, PlanKind
 from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
@@ -70,7 +70,6 @@ class KnownStatement:
         self._needs_grants = needs_grants
         # These are the positions of the literals that the template takes as its last parameters. The others are fixed.
         variable = [] if plan.template is None else plan.template.literals
-        self._variable_types = plan.parameters[len(plan.parameters) - len(variable) :]
         tied = [] if plan.template is None else list(plan.template.ties)
         self._fixed = sorted(set(range(len(sample.literals))).difference(variable, tied))
         self._fixed_literals = [sample.literals[position] for position in self._fixed]
@@ -101,13 +100,10 @@ class KnownStatement:
         """
         LOOP_BUDGET.begin(TIME_BUDGET_MS)
         try:
-            if text is not None and (template := self._binder.plan.template) is not None:
-                literals = text.values(template)
-                if literals is None or not self._binder.takes_literals(literals):
+            if text is not None and self._binder.plan.template is not None:
+                if (literals := self._binder.literals_of(text)) is None:
                     return None
-                params = params + [
-                    as_parameter(self._variable_types[position], literal) for position, literal in enumerate(literals)
-                ]
+                params = params + literals
             bound = self._binder.bind(0, params, gateway.host.shards, -1, now_us, True, statement_us)
         except Exception:  # the general way reports the error, also that of a bug
             return None

@@ -544,8 +544,11 @@ def read_at(
 def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[Any], budget_ms: float) -> ShardRows:
     """Runs a fragment's snapshot query, and counts the rows that it has scanned."""
     may_scan = not (fragment.point or fragment.is_narrow)
-    with connection.budget.limited_to(budget_ms):
+    connection.budget.begin(budget_ms)
+    try:
         rows, scanned = connection.search(fragment.snapshot_sql, params, NO_TABLES, may_scan)
+    finally:
+        connection.budget.end()
     return ShardRows(rows, len(rows), scanned)
 
 

@@ -30,6 +30,7 @@ from nodes.gateway.dispatch.follower_reads import (
     StalenessBound,
 )
 from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.tasks import Task
 from nodes.sql.fragments import Fragment, ShardRows
 from txstore.errors import BadRequest
 
@@ -247,7 +248,7 @@ class ReadHarness:
 
     def begin(self, as_of: AsOf | None) -> None:
         parts: dict[str, list[Fragment]] = {shard: [] for shard in BOTH}
-        self.reads.begin(parts, 1_000, as_of, lambda *answer: self.responses.append(answer), lambda stop: None)
+        Task(self.reads.read(parts, 1_000, as_of, None, 0), self.responses.append)
 
     def answer(self, number: int) -> None:
         for shard in BOTH:
@@ -265,7 +266,7 @@ def test_a_closed_timestamp_is_read_locally_without_a_leader(host: FakeHost) -> 
     fixture.reads.tick()
     assert (slots(host.sent), host.to_leaders) == ([(90, 5), (90, 5)], [])
     fixture.answer(host.sent[0][2].request_id)
-    assert fixture.responses == [(90, {"s1": NO_ROWS, "s2": NO_ROWS}, None, -1)]
+    assert fixture.responses == [(90, {"s1": NO_ROWS, "s2": NO_ROWS})]
     assert fixture.reads.running == {}
 
 
@@ -301,14 +302,13 @@ def test_the_leaders_read_the_same_timestamp_if_a_replica_refuses(host: FakeHost
     fixture.answer(request_id)  # too late
     assert fixture.responses == []
     fixture.answer(host.to_leaders[0][1].request_id)
-    assert fixture.responses == [(90, {"s1": NO_ROWS, "s2": NO_ROWS}, None, -1)]
+    assert fixture.responses == [(90, {"s1": NO_ROWS, "s2": NO_ROWS})]
 
 
 def test_a_timestamp_below_the_token_is_refused_and_leaves_no_state(host: FakeHost) -> None:
     fixture = ReadHarness(host)
     fixture.begin(AsOf(ts=90, session_token=91))
-    ((ts, _, error, _),) = fixture.responses
-    assert (ts, type(error)) == (0, BadRequest)
+    assert list(map(type, fixture.responses)) == [BadRequest]
     assert (host.sent, host.to_leaders, fixture.reads.running) == ([], [], {})
 
 
