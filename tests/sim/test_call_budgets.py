@@ -43,16 +43,16 @@ EXECUTIONS = {
 # Several statements are a transaction block. An INSERT takes 120 calls less if its sequence has a lucky shard.
 BUDGETS = {
     "read by key": (315, [BY_KEY]),
-    "prepared read by key": (315, [PREPARED]),
-    "read by a unique column": (960, [BY_UNIQUE]),
-    "join by keys": (1_220, [JOIN]),
-    "first rows of an index": (1_810, [NEWEST]),
-    "update by key": (1_195, [UPDATE]),
+    "prepared read by key": (320, [PREPARED]),
+    "read by a unique column": (935, [BY_UNIQUE]),
+    "join by keys": (1_175, [JOIN]),
+    "first rows of an index": (1_745, [NEWEST]),
+    "update by key": (1_185, [UPDATE]),
     "save()": (1_220, [SAVE]),
     "insert": (3_980, [INSERT]),
-    "transfer on one shard": (2_550, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "prepared updates in a block": (2_530, [PREPARED_UPDATE, PREPARED_UPDATE]),
-    "transaction of three": (6_120, [BY_KEY, UPDATE, INSERT]),
+    "transfer on one shard": (2_510, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "prepared updates in a block": (2_495, [PREPARED_UPDATE, PREPARED_UPDATE]),
+    "transaction of three": (6_050, [BY_KEY, UPDATE, INSERT]),
 }
 
 

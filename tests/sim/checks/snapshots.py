@@ -77,28 +77,20 @@ class SnapshotChecker:
         driver = process.driver
         self.cluster = process.node.cluster
         assert driver is not None, "a running node has a driver"
-        begin = driver.gateway.reads.begin
+        read = driver.gateway.reads.read
 
-        def watched(
-            parts: dict[str, list[Fragment]],
-            deadline: int,
-            as_of: AsOf | None,
-            callback: Any,
-            *rest: Any,
-        ) -> None:
-            def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
-                # A refresh reads no rows. It asks whether ranges are still unchanged, which any later commit may end.
-                fragments = [fragment for part in parts.values() for fragment in part]
-                is_refresh = any(fragment.unchanged_since for fragment in fragments)
-                # The reads for statistics look only at current versions (nodes/sql/sampling.py), and change no answer.
-                is_estimate = any(fragment.snapshot_sql and not fragment.sql for fragment in fragments)
-                if error is None and stale < 0 and not is_refresh and not is_estimate:
-                    self._record(ts, parts, rows)
-                callback(ts, rows, error, stale)
+        async def watched(parts: dict[str, list[Fragment]], *rest: Any, **options: Any) -> tuple[int, Rows]:
+            ts, rows = await read(parts, *rest, **options)
+            # A refresh reads no rows. It asks whether ranges are still unchanged, which any later commit may end.
+            fragments = [fragment for part in parts.values() for fragment in part]
+            is_refresh = any(fragment.unchanged_since for fragment in fragments)
+            # The reads for statistics look only at current versions (nodes/sql/sampling.py), and change no answer.
+            is_estimate = any(fragment.snapshot_sql and not fragment.sql for fragment in fragments)
+            if not is_refresh and not is_estimate:
+                self._record(ts, parts, rows)
+            return ts, rows
 
-            begin(parts, deadline, as_of, ended, *rest)
-
-        driver.gateway.reads.begin = watched  # type: ignore[method-assign]
+        driver.gateway.reads.read = watched  # type: ignore[method-assign]
 
     def _record(self, ts: int, parts: dict[str, list[Fragment]], rows: Rows) -> None:
         slots = {name: len(self.model.logs.get(name, ())) for name in parts}
