@@ -38,6 +38,7 @@ from nodes.postgres.execution.operands import BuildTokenQueries
 from nodes.postgres.execution.restoring import RestoreRows
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.postgres.execution.undoing import FindRivals, JudgeRows, UndoRows
+from nodes.postgres.routines.changed_rows import PlanChanges, SearchChanged, WriteChanges
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
@@ -147,6 +148,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | ParseCopy | WriteWholeCopy | ReadWholeCopy | LocateChanged | JudgeRows | CountQuery | CountRows | FindRivals
         | UndoRows | DescribeRemoved | RowSearch | MatchRows | MoveRows | ClearRows | ComputeStatistics
         | BuildTokenQueries | LimitCandidates | CountOwnResults | BuildFragments
+        | PlanChanges | SearchChanged | WriteChanges
     )  # fmt: skip
     forgotten_plans: list[int] = []
 

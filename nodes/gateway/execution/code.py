@@ -47,10 +47,11 @@ from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.routines.checkpoints import ChangedSequence, Recording
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
-from nodes.postgres.routines.replay import Replayed, ReplayFailure
+from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.access import write_refusal
 from nodes.sql.databases import require_database
 from nodes.sql.gather.planner import without_ddl
@@ -88,7 +89,7 @@ class CodeRunner:
     """Runs a statement until it has all its rows, or fires the `events` of deferred triggers in its place.
 
     Each run extends the plan by the tables and scans that it has met. A table is identified by its position in that
-    plan. Afterwards, `replay` has the statements that the transaction must repeat if the code has changed the schema
+    plan. Afterwards, `replay` has the steps that the transaction must take if the code has changed the schema
     (replay.py).
     """
 
@@ -110,12 +111,15 @@ class CodeRunner:
         self._discovery = Discovery(
             self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only, failures
         )
+        self._discovery.log_directory = f"{self._rows.directory}log"
+        if failures:
+            self._gathered.unused = dict(failures[-1].drawn)
         self._is_external = False  # the runs use temporary files
         self._has_new_rows = False  # the reads after the last run have found some
         self._narrow_runs = 0  # the number of runs after which that was so
         if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
             self._reads.log = None
-        self.replay: list[Replayed] = []
+        self.replay: Recording | None = None
         self._lock_timeout_ms = 0 if writer is None else writer.session.lock_timeout_ms
         self._known: set[bytes] = set()  # the hashes of the scans that are read; `Discovery.known` may be reset to it
         # This has the rows that SKIP LOCKED could choose in the last run.
@@ -136,10 +140,14 @@ class CodeRunner:
 
     async def run(self) -> msgspec.Raw:
         """Works like `Execution.complete`. The checks of constraints still have the lock timeout that code has set."""
+        is_replayed = False
         try:
             result = await self._execution.complete(self._evaluate)
+            is_replayed = self.replay is not None
         finally:
             self._limit_lock_waits(0)
+            if self._discovery.has_run_ddl and not is_replayed:
+                self._gateway.spool.delete(self._discovery.log_directory)
         assert isinstance(result, msgspec.Raw), "only a worker runs code"
         return result
 
@@ -335,7 +343,7 @@ class CodeRunner:
         await self._runs.lock_marked(outcome)
         with self._execution.inherit_priority():
             ranges = await self._execution.sequence_ranges()
-            is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(outcome.seq_states)
+            is_extended = not discovery.locks_sequences and await ranges.extend_if_exhausted(outcome.seq_states)
         return is_extended or run.lacks_changes
 
     async def _doubt_error(self, run: CodeResult) -> bool:
@@ -356,8 +364,8 @@ class CodeRunner:
         marked_before = set(self._marks.by_table)
         self._marks.note(self._plan)
         self._may_catch_lock_errors = run.may_catch_lock_errors
-        # A snapshot will not do if the statements will be replayed (replay.py), because they must find the same rows
-        # again. Nor will it for the refresh of a view, or if rows that need locks are in temporary files.
+        # A snapshot will not do if the changes are written later (replay.py), because the run does not report which
+        # rows it locks. Nor will it for the refresh of a view, or if rows that need locks are in temporary files.
         has_marks_in_files = any(table in self._rows.whole for table in self._marks.by_table)
         if self._discovery.is_replayed or run.refreshes or has_marks_in_files:
             self._marks.require_range_locks()
@@ -406,14 +414,8 @@ class CodeRunner:
         """Takes the run that counts: raises its error, or writes its changes and defers its triggers."""
         outcome = run.result
         access = self._writer
-        # The replay will draw the values and send the notifications again.
-        if self._discovery.is_replayed:
+        if self._discovery.locks_sequences:  # the replay stores their states
             outcome.seq_states = []
-            outcome.effects = [
-                effect
-                for effect in outcome.effects
-                if effect.kind not in (EffectKind.NEXTVAL, EffectKind.SETVAL, EffectKind.NOTIFY)
-            ]
         if outcome.error is not None and run.notices:
             outcome.error.detail[NOTICES] = run.notices
         with self._execution.inherit_priority():
@@ -426,12 +428,28 @@ class CodeRunner:
         await self._execution.write(outcome)
         if run.events and access is not None:
             access.defer_events(run.events, self._gathered)
+        if run.events or (run.recording is not None and run.recording.events):
             outcome.effects.append(Effect(EffectKind.DEFERS, "", None))
         if self._plan.written and self._bound.kind == PlanKind.SELECT:
             outcome.effects.append(Effect(EffectKind.WROTE_ROWS, "", None))
-        self.replay = [replace(step, lock_timeout_ms=run.lock_timeout_ms) for step in run.replay]
+        if run.recording is not None:
+            self.replay = self._completed(run.recording, run)
         outcome.result = extended_raw(outcome.result, run.notices, []) if run.notices else outcome.result
         return outcome
+
+    def _completed(self, recording: Recording, run: CodeResult) -> Recording:
+        """Returns the run's recording with the fields that the gateway must fill in."""
+        changed = {step.former_id for step in recording.steps if isinstance(step, ChangedSequence)}
+        starts = {
+            entry.id: (entry, start) for (entry, _), start in zip(self._plan.sequences, run.seq_starts, strict=True)
+        }
+        return replace(
+            recording,
+            statement=self._gathered,
+            lock_timeout_ms=run.lock_timeout_ms,
+            drawn={} if self._discovery.locks_sequences else self._bound.outcome.drawn or {},
+            found=[starts[id] for id in sorted(starts) if id in changed],
+        )
 
     # -- locks
 

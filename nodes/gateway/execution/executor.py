@@ -68,7 +68,8 @@ from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
 from nodes.postgres.execution.evaluation import GatherResult
-from nodes.postgres.routines.replay import Replayed, ReplayFailure
+from nodes.postgres.routines.checkpoints import Recording
+from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.fragments import ShardRows
 from nodes.sql.inline.evaluation import NeedsPostgres
 from nodes.sql.interruptions import SelectWrites, stopped_statement
@@ -93,7 +94,7 @@ _MAINTENANCE: dict[PlanKind, Callable[[Execution], Awaitable[GatherResult]]] = {
 
 T = TypeVar("T")
 OnPlanned = Callable[[list[BoundStatement]], None]
-Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect] | ReplayFailure]]  # see replay.py
+Replay = Callable[[Statement, Recording, int, int], Awaitable[list[Effect] | ReplayFailure]]  # see replay.py
 
 
 class StatementRun:
@@ -201,12 +202,12 @@ class StatementRun:
         if search is None:
             if on_planned is not None:
                 on_planned(self.bound_statements)
-            executor.recorded = []
+            executor.recorded = None
             self._outdated_snapshots = 0
             self._search = search = self._choose_search()
         earlier_effects = access.effects
         results = await searcher.run(search, self.bound_statements)
-        if replay is None or not executor.recorded:
+        if replay is None or executor.recorded is None:
             return results
         first = self.statements[0]
         access.end_statement()  # the replay has statements of its own
@@ -430,7 +431,7 @@ class Executor:
         self.running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False  # whether code may change the schema
         self.may_use_postgres = True  # otherwise a gathered statement raises NeedsPostgres if its inline plan fails
-        self.recorded: list[Replayed] = []  # the statements to replay if it has done so (replay.py)
+        self.recorded: Recording | None = None  # the steps to take if it has done so (replay.py)
         self.replay_failures: list[ReplayFailure] = []  # of the statement's earlier replays
         self._gateway = gateway
         self._access = access
@@ -539,7 +540,8 @@ class Executor:
             return await execution.complete(evaluate)
         code = CodeRunner(execution, [], self.replay_failures)
         result = await code.run()
-        if code.replay and not self.may_replay:
+        if code.replay is not None and not self.may_replay:
+            self._gateway.spool.delete(code.replay.directory)
             raise NotSupported("code that changes the schema beside other statements: send it alone")
         self.recorded = code.replay
         return result

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from nodes.gateway.execution.row_set import MAX_GATHERED_BYTES
-from nodes.gateway.execution.shard_reads import TableScan, too_many_rows
+from nodes.gateway.execution.shard_reads import ShardReads, TableScan, too_many_rows
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.execution.evaluation import GatherResult
@@ -24,14 +24,14 @@ async def move_rows(execution: Execution) -> GatherResult:
     matches: list[Matches] = []
     if execution.gathered.values[0]:
         search = await evaluate(execution.reads, DescribeRemoved(_for_update(execution), execution.gathered))
-        matches = await _find(execution, search)
+        matches = await find_rows(execution.reads, search)
     seed = execution.gateway.statements.seed()
     return await _write_rows(execution, MoveRows(execution.context, execution.gathered, matches, seed))
 
 
-async def _find(execution: Execution, search: RowSearch) -> list[Matches]:
+async def find_rows(reads: ShardReads, search: RowSearch) -> list[Matches]:
     """Reads candidates until each wanted row has its match, or none are left. Raises TooLarge."""
-    scan = TableScan(execution.reads, search, execution.context.max_rows)
+    scan = TableScan(reads, search, search.context.max_rows)
     pages: list[Matches] = []
     matched: list[int] = []
     size = 0
@@ -39,7 +39,7 @@ async def _find(execution: Execution, search: RowSearch) -> list[Matches]:
         candidates = (await scan.next_page()).packed
         if not candidates:
             continue
-        matches: Matches = await execution.reads.compute(MatchRows(search, matched, candidates))
+        matches: Matches = await reads.compute(MatchRows(search, matched, candidates))
         pages.append(matches)
         matched = matched + matches.numbers
         size += len(matches.rows)

@@ -1,101 +1,204 @@
-"""Carries out the schema changes of a function or a DO block (docs/architecture/sql.md#functions-and-triggers).
+"""Carries out what code has done that changes the schema (docs/architecture/sql.md#functions-and-triggers).
 
-PostgreSQL has run the code, and rolled it back. Its transaction now replays the statements that had an effect, as if
-the client had sent them. So they get the same locks, backfills and checks of privileges.
+PostgreSQL has run the code, and rolled it back. Its transaction now takes the steps of the recording
+(nodes/postgres/routines/checkpoints.py). It replays the DDL as if the client had sent it, which so gets the same locks,
+backfills and checks of privileges. In between, it writes the rows and the sequences that the run has changed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
+from itertools import groupby
 
+import msgspec
 from msgspec.structs import replace
 
-from nodes.gateway.execution.executor import StatementRun
+from nodes.gateway.execution.access import NO_OP, across_splits
+from nodes.gateway.execution.moving import find_rows
+from nodes.gateway.execution.shard_reads import ShardReads, TableScan
+from nodes.gateway.execution.supply_loop import evaluate
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
+from nodes.gateway.failures.errors import StalePlan, table_changed
+from nodes.postgres.client.temp_files import ReadTempFile
+from nodes.postgres.execution.evaluation import GatherResult
+from nodes.postgres.execution.moving import ClearRows
+from nodes.postgres.routines.changed_rows import PlanChanges, SearchChanged, WriteChanges, other_object
+from nodes.postgres.routines.checkpoints import ChangedSequence, ChangedTable, Recording, Step
 from nodes.postgres.routines.replay import Replayed, ReplayFailure
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import ReadContext
 from nodes.sql.interruptions import STOPPED
-from nodes.sql.plan import PlanKind
+from nodes.sql.locks import Lock, LockMode
+from nodes.sql.moving import Matches, RowSearch
+from nodes.sql.plan import GatherStatement, PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.schema import EntryKind
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
 from txstore.protocol.effects import Effect, EffectKind
-from txstore.protocol.requests import NO_SEED, Isolation, Statement
+from txstore.protocol.requests import NO_SEED, Statement
 
 MAX_GRANTS = 100  # so many GRANT statements share one schema change
-_DRAWS = [EffectKind.NEXTVAL, EffectKind.SETVAL]
-_SAVEPOINT = "replay".ljust(64)  # no client can use so long a name
+# No client can use such long names.
+_SAVEPOINT = "replay".ljust(64)
+_ROWS_SAVEPOINT = "replayed rows".ljust(64)
 # These details of an error refer to the replayed statement, and would be wrong for the one that the client sent.
 _OF_OWN_TEXT = ("position", STOPPED)
 
 
 async def replay(
-    begin_ddl: Callable[[], TransactionalDdl], statement: Statement, steps: list[Replayed], now_us: int, deadline: int
+    begin_ddl: Callable[[], TransactionalDdl], statement: Statement, recording: Recording, now_us: int, deadline: int
 ) -> list[Effect] | ReplayFailure:
-    """Runs the `steps` that the code of `statement` has recorded, in the transaction of `begin_ddl()`.
+    """Takes the steps that the code of `statement` has recorded, in the transaction of `begin_ddl()`.
 
     Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
     back to a savepoint. If a handler of the code may catch that error, it undoes the steps and returns it instead.
     """
     ddl = begin_ddl()
-    access = ddl.access
-    earlier_effects = ddl.access.effects
-    # True if an SQL session holds the transaction open. It then keeps the effects itself (effects.py).
-    session_commits = access.returns_effects and bool(statement.session)
-    kinds = [*_DRAWS, EffectKind.NOTIFY, EffectKind.DEFERS] if session_commits else _DRAWS
-    access.returns_effects = False  # each step must see the effects of those before it
     try:
-        return await _run_steps(ddl, statement, steps, now_us, deadline) or [
-            Effect(EffectKind.CHANGED_SCHEMA, "", None),
-            *[effect for effect in access.effects if effect.kind in kinds],
-        ]
+        return await _Replay(ddl, statement, recording, now_us, deadline).run()
+    except StalePlan:
+        raise table_changed() from None
     finally:
-        if session_commits:  # the steps' effects would override what the session sends with its later statements
-            access.effects = earlier_effects
+        ddl.gateway.spool.delete(recording.directory)
 
 
-async def _run_steps(
-    ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
-) -> ReplayFailure | None:
-    """Plans and runs the recorded statements in order. Returns the error that a handler may catch, if there is one."""
-    access = ddl.access
-    # Each step inherits the settings of the client's statement, but nothing that concerns its text.
-    plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
-    plain.random_seed = NO_SEED
-    plain.lock_timeout_ms = steps[0].lock_timeout_ms or statement.lock_timeout_ms
-    plain.isolation = Isolation.SERIALIZABLE  # the code's own run has locked what it has searched
-    plain.is_internal = plain.appends_timestamp = False
-    earlier = effects = access.effects
-    batch = steps
-    try:
-        with access.atomic(_SAVEPOINT) if steps[0].may_be_caught else nullcontext():
-            for batch in _batches(steps):
-                nested = [replace(plain, sql=step.sql, context=step.context, times=step.times) for step in batch]
-                await _run_batch(ddl, nested, now_us, deadline)
-                effects = access.effects
-    except (BadRequest, ConstraintViolation) as error:
-        info = error.info
-        info.detail = {key: value for key, value in info.detail.items() if key not in _OF_OWN_TEXT}
-        # These classes of SQLSTATEs are bad data and violated constraints, which the code's run could not see.
-        if info.sqlstate[:2] not in ("22", "23") or not steps[0].may_be_caught:
-            raise
-        drawn = [effect.name for effect in effects if effect.kind in _DRAWS and effect not in earlier]
-        if any(ddl.gateway.catalog.table_of(int(id)) for id in drawn):  # no savepoint undoes that
-            message = f"an exception handler around a change that the stored rows refuse, after a nextval ({error})"
-            raise NotSupported(f"{message}: correct the rows") from None
-        detail = {key: value for key, value in info.detail.items() if isinstance(value, str)}
-        return ReplayFailure(batch[0].record, info.sqlstate, info.message, detail)
-    return None
+class _Replay:
+    """Takes the steps of one recording."""
 
+    def __init__(
+        self, ddl: TransactionalDdl, statement: Statement, recording: Recording, now_us: int, deadline: int
+    ) -> None:
+        assert recording.statement is not None, "the gateway has completed the recording"
+        self._ddl = ddl
+        self._access = ddl.access
+        self._host = ddl.gateway.host
+        self._recording = recording
+        self._gathered = recording.statement
+        self._now_us = now_us
+        self._deadline = deadline
+        # Each DDL statement inherits the settings of the client's, but nothing that concerns its text.
+        self._plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
+        self._plain.random_seed = NO_SEED
+        self._plain.lock_timeout_ms = recording.lock_timeout_ms or statement.lock_timeout_ms
+        self._plain.is_internal = self._plain.appends_timestamp = False
+        self._running: Replayed | None = None
+        self._effects: list[Effect] = []
 
-async def _run_batch(ddl: TransactionalDdl, statements: list[Statement], now_us: int, deadline: int) -> None:
-    bound_statements = await ddl.gateway.statements.plan(statements, now_us, ddl.user, deadline, 0, ddl.access.catalog)
-    refuse_locks_on_system_tables(bound_statements, ddl.user)
-    if len(statements) > 1:
-        await ddl.run_grants(statements, now_us, deadline)
-    elif bound_statements[0].kind == PlanKind.DDL:
-        await ddl.run(statements, now_us, deadline)
-    else:
-        await StatementRun(ddl.gateway, statements, ddl.user, deadline, bound_statements).run(ddl.access, now_us)
+    async def run(self) -> list[Effect] | ReplayFailure:
+        access = self._access
+        recording = self._recording
+        access.session.lock_timeout_ms = self._plain.lock_timeout_ms
+        await across_splits(self._host, self._keep_definitions)
+        if not await self._take_sequences():
+            return ReplayFailure()
+        try:
+            with access.atomic(_SAVEPOINT) if recording.may_be_caught else nullcontext():
+                await self._take_steps()
+        except (BadRequest, ConstraintViolation) as error:
+            info = error.info
+            info.detail = {key: value for key, value in info.detail.items() if key not in _OF_OWN_TEXT}
+            # These classes of SQLSTATEs are bad data and violated constraints, which the code's run could not see.
+            if self._running is None or info.sqlstate[:2] not in ("22", "23") or not recording.may_be_caught:
+                raise
+            detail = {key: value for key, value in info.detail.items() if isinstance(value, str)}
+            return ReplayFailure(self._running.record, info.sqlstate, info.message, detail, recording.drawn)
+        if recording.events:
+            access.defer_events(recording.events, self._gathered)
+        return [Effect(EffectKind.CHANGED_SCHEMA, "", None), *access.keep_effects(self._gathered, self._effects)]
+
+    async def _keep_definitions(self) -> None:
+        """Keeps others from changing the written tables, whose rules the run has applied. One shard is enough."""
+        plan = self._gathered.plan
+        if tables := [plan.tables[at].table for at in plan.written]:
+            fragment = replace(NO_OP, tables=[(table.id, table.version) for table in tables])
+            fragment.locks = [Lock(table.id, b"", LockMode.IS) for table in tables]
+            await self._access.run({self._host.shards.names[0]: [fragment]}, self._deadline)
+
+    async def _take_sequences(self) -> bool:
+        """Locks the sequences that the run has set. Returns whether nobody has drawn from them since it read them."""
+        sequences = self._ddl.txn.sequences
+        are_unchanged = True
+        for sequence, found in self._recording.found:
+            await self._ddl.txn.lock_sequence(sequence, NO_OP, self._deadline)
+            are_unchanged &= found == await sequences.take(sequence, 0, self._deadline, 0)
+        return are_unchanged
+
+    async def _take_steps(self) -> None:
+        for is_ddl, group in groupby(self._recording.steps, lambda step: isinstance(step, Replayed)):
+            steps = list(group)
+            if is_ddl:
+                for batch in _batches([step for step in steps if isinstance(step, Replayed)]):
+                    await self._run_ddl(batch)
+            else:
+                await self._access.flush(self._deadline)
+                writing = partial(self._access.as_statement, partial(self._write, steps), self._deadline)
+                await self._access.with_verified_errors(across_splits(self._host, writing), self._deadline)
+
+    async def _run_ddl(self, batch: list[Replayed]) -> None:
+        ddl = self._ddl
+        self._running = batch[0]
+        statements = [replace(self._plain, sql=step.sql, context=step.context, times=step.times) for step in batch]
+        planned = await ddl.gateway.statements.plan(
+            statements, self._now_us, ddl.user, self._deadline, 0, ddl.access.catalog
+        )
+        refuse_locks_on_system_tables(planned, ddl.user)
+        if any(bound.kind != PlanKind.DDL for bound in planned):
+            raise NotSupported(f"this command in a function or a DO block ({batch[0].sql:.200}): send it by itself")
+        await ddl.replay(statements, self._now_us, self._deadline)
+        self._running = None
+
+    async def _write(self, steps: list[Step]) -> None:
+        """Writes the changes between two DDL statements, and checks their constraints."""
+        reads = ShardReads(self._ddl.gateway.statements, self._access, self._ddl.user, self._deadline)
+        checks: list[ConstraintCheck] = []
+        with self._access.atomic(_ROWS_SAVEPOINT):
+            for step in steps:
+                if isinstance(step, ChangedTable):
+                    checks += await self._write_rows(reads, step)
+                elif isinstance(step, ChangedSequence):
+                    await self._set_sequence(step)
+            await reads.check(self._access.defer(checks, self._gathered))
+
+    async def _write_rows(self, reads: ShardReads, changed: ChangedTable) -> list[ConstraintCheck]:
+        """Writes the changes of one table, and returns the checks that must follow."""
+        layer = self._access.layer
+        roles = self._recording.roles
+        gathered: GatherStatement = await reads.compute(PlanChanges(self._gathered, changed, roles, layer))
+        stored = gathered.plan.tables[0]
+        context = ReadContext(0, self._host.shards, max_rows=self._host.constants.gather_rows)
+        for_update = replace(context, writes=True)
+        scan = TableScan(reads, RowSearch(for_update, stored), context.max_rows)
+        while changed.is_replaced and not scan.is_done:
+            if present := (await scan.next_page()).packed:
+                cleared: GatherResult = await evaluate(reads, ClearRows(context, gathered, present, layer))
+                await reads.write(cleared.steps)
+        checks: list[ConstraintCheck] = []
+        insertions: list[str] = []
+        for file in changed.files:
+            matches: list[Matches] = []
+            if stored.table.has_hidden_key and not changed.is_replaced:
+                matches = await find_rows(reads, await reads.compute(SearchChanged(for_update, stored, file)))
+            seed = self._ddl.gateway.statements.seed()
+            task = WriteChanges(context, gathered, changed, file, roles, matches, seed, layer)
+            outcome: GatherResult = await evaluate(reads, task)
+            await reads.write(outcome.steps)
+            checks += outcome.checks
+            insertions += outcome.change_files
+        for file in insertions:
+            await reads.write(msgspec.msgpack.decode(await reads.compute(ReadTempFile(file)), type=GatherResult).steps)
+        return checks
+
+    async def _set_sequence(self, changed: ChangedSequence) -> None:
+        """Sets a sequence that the transaction has created or locked."""
+        sequence = self._ddl.txn.catalog.table(changed.name)
+        if sequence is None or sequence.kind != EntryKind.SEQUENCE or sequence.id not in self._access.sequences:
+            raise other_object(changed.name)
+        await self._ddl.txn.sequences.set(sequence, changed.state, None, self._deadline, 0)
+        if changed.state.is_called:
+            kind = EffectKind.NEXTVAL if changed.is_last else EffectKind.SETVAL
+            self._effects.append(Effect(kind, str(sequence.first_id or sequence.id), str(changed.state.last_value)))
 
 
 def _batches(steps: list[Replayed]) -> list[list[Replayed]]:

@@ -44,7 +44,7 @@ class TransactionalDdl:
         self.user = user
         self.on_planned: Callable[[list[BoundStatement]], None] = partial(refuse_locks_on_system_tables, user=user)
         self.online: OnlineChange | None = None  # if the transaction has only one change
-        self._txn = SchemaTxn(gateway, access, user)
+        self.txn = SchemaTxn(gateway, access, user)
         self._changer: SchemaChanger | None = None  # the newest one
         self._origin = Origin(VIA_CLIENT, "")  # of the newest change that a client has sent
         self._authors = set[int]()  # the roles as which its changes have run
@@ -81,18 +81,18 @@ class TransactionalDdl:
                     raise
         return results
 
-    async def run_grants(self, statements: list[Statement], now_us: int, deadline: int) -> None:
-        """Makes one change of GRANTs that have the same context."""
+    async def replay(self, statements: list[Statement], now_us: int, deadline: int) -> None:
+        """Makes one change of statements that have the same context, and fills no table with its query."""
         await self._change(statements, now_us, deadline)
 
     async def before_commit(self, deadline: int) -> None:
         """Runs the transaction's last steps: it drops the tables with ON COMMIT DROP, logs and publishes changes."""
-        entries = self._txn.catalog.own_entries
+        entries = self.txn.catalog.own_entries
         names = ", ".join([entry.sql_name for entry in entries if entry.on_commit == OnCommit.DROP])
         if names and (context := self.access.temp_context) is not None:
             await self._change([Statement(f"DROP TABLE {names} CASCADE", context=context)], 0, deadline)
-        await log_grants(self._txn, self._origin, self._authors, deadline)
-        await self._txn.publish(deadline)
+        await log_grants(self.txn, self._origin, self._authors, deadline)
+        await self.txn.publish(deadline)
 
     async def _change(self, statements: list[Statement], now_us: int, deadline: int, is_alone: bool = False) -> DdlPlan:
         """Makes one change of these statements, and returns its last plan."""
@@ -102,7 +102,7 @@ class TransactionalDdl:
         self._authors.add(first.context.role_id)
         written = self.access.written
         request = ddl_request(self.gateway, statements, first.now_us or now_us, deadline, is_alone=is_alone)
-        self._changer = changer = SchemaChanger(self._txn, request, deadline)
+        self._changer = changer = SchemaChanger(self.txn, request, deadline)
         if is_alone:
             self.online = OnlineChange(changer)
             plan = await self.online.run()

@@ -3,9 +3,8 @@
 - Keywords and literals for the time and the session get our clock and the client's session.
 - NOTIFY, LISTEN, LOCK TABLE, SET, and a trigger's REFRESH and TRUNCATE become calls, which report to the worker.
 - Dynamic SQL passes through a function that adapts it in the same way when it runs (setup/44-dynamic.sql).
+- So does DDL, which that function encloses in the calls that record it (routines/replay.py).
 - An exception handler passes on the error with which a run stops at a closed table (routines/withholding.py).
-- In a body that may change the schema, the statements with effects are *recorded*: added calls report them and
-  their variables, so that the gateway can replay them (routines/replay.py, variables.py).
 
 What it misses is refused when it runs (client/sandbox.py).
 """
@@ -17,34 +16,27 @@ from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise, takewhile
 
-from nodes.grammar import tree_of
 from nodes.pgwire import tuning
 from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
-from nodes.postgres.catalog.variables import dotted_names
 from nodes.sql import text
-from nodes.sql.routines import head_of, returns_trigger
+from nodes.sql.routines import returns_trigger
 from nodes.sql.text import TextKind
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, split_statements, tokenize
-from txstore.protocol.quoting import quote, quote_literal
+from txstore.protocol.quoting import quote_literal
 
 # These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
 _QUERY_CLAUSES = frozenset(("as", "distinct", "from", "where", "order", "limit"))
 _COMMANDS = ("lock", "set", "reset", "listen", "unlisten")
-_REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 
 # These two markers enclose what we add to a body. Our pg_get_functiondef leaves out what is between any two of them.
 _EDGE = "/*txstore*/"
 _QUOTE = "$txstore$"
 
 _RECORD = "pg_catalog.txstore_record"
-_VALUE = "pg_catalog.txstore_value"
-_MARK_CALL = "pg_catalog.txstore_mark()"
-_MARK = f"IF {_MARK_CALL} THEN END IF"
-_IS_REPLAYED = "pg_catalog.txstore_is_replayed()"
+_CHECKPOINT = "pg_catalog.txstore_checkpoint()"
 _RUN_DDL = "pg_catalog.txstore_run_ddl"
-_IMPLICIT_VARIABLES = ("found", "sqlstate", "sqlerrm")
 _ADAPTED = "pg_catalog.txstore_adapted"
 _RUN_COMMAND = "pg_catalog.txstore_run_command"
 HANDLER_CALL = "txstore_is_stop"  # each exception handler begins with it
@@ -71,10 +63,9 @@ def adapted_function(script: str) -> str:
     tag = body[: body.index("$", 1) + 1]  # the dollar quote, such as $function$
     head = script[: _body_span(script)[0]]
     if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
-        return _with_body(script, tag + _adapted_sql(body[len(tag) : -len(tag)], script) + tag)
-    may_record = "\n LANGUAGE plpgsql\n" in head and not returns_trigger(script)
+        return _with_body(script, tag + _adapted_sql(body[len(tag) : -len(tag)]) + tag)
     returns = _RETURNS_TIME.search(head)
-    adapted = _adapted(body[len(tag) : -len(tag)], may_record, head, returns[1] if returns else "")
+    adapted = _adapted(body[len(tag) : -len(tag)], returns_trigger(script), returns[1] if returns else "")
     # If our additions contain the body's own dollar quote, they would end it early, so the body stays as it is.
     return script if tag in adapted else _with_body(script, tag + adapted + tag)
 
@@ -94,9 +85,14 @@ def with_bounded_memory(script: str) -> str:
     return script
 
 
-def is_recorded(script: str) -> bool:
-    """Returns whether a routine may change the schema, and so records its statements (routines/replay.py)."""
-    return any(call in adapted_function(script) for call in (_MARK_CALL, _RUN_DDL))
+@lru_cache(maxsize=500)
+def has_ddl(script: str) -> bool:
+    """Returns whether a routine has a statement that changes the schema, other than in dynamic SQL."""
+    body = _without_quotes(_body_of(script))
+    if "\n LANGUAGE plpgsql\n" not in script:
+        return any(tokens[0].text in SCHEMA_CHANGES for tokens in split_statements(body))
+    commands = {tokens[0].text for tokens, _ in _statements(body) if not _is_rewrite(tokens, returns_trigger(script))}
+    return not commands.isdisjoint(SCHEMA_CHANGES)
 
 
 def written_body(script: str) -> str:
@@ -105,7 +101,7 @@ def written_body(script: str) -> str:
     """
     if adapted_function(script) == script:
         return ""
-    return _body_of(script).split("$", 2)[-1].rsplit("$", 2)[0]
+    return _without_quotes(_body_of(script))
 
 
 def refuse_markers(script: str) -> None:
@@ -129,7 +125,7 @@ def adapted_block(sql: str) -> str:
     for parts in text.quoted_parts(tokens):
         if parts[0] not in languages:
             body = text.value_of(sql, parts)[1]
-            return f"{sql[: parts[0].start]} {quote_literal(_adapted(body, True))}{sql[parts[-1].end :]}"
+            return f"{sql[: parts[0].start]} {quote_literal(_adapted(body))}{sql[parts[-1].end :]}"
     return sql
 
 
@@ -144,157 +140,70 @@ def _body_of(script: str) -> str:
     return script[slice(*_body_span(script))]
 
 
+def _without_quotes(body: str) -> str:
+    return body.split("$", 2)[-1].rsplit("$", 2)[0]
+
+
 def _with_body(script: str, body: str) -> str:
     start, end = _body_span(script)
     return script[:start] + body + script[end:]
 
 
-def _adapted_sql(body: str, script: str) -> str:
-    """Returns the body in SQL of the routine with this `script`, with all adaptations."""
-    statements = split_statements(body)
-    records = any(tokens[0].text in SCHEMA_CHANGES for tokens in statements)
-    parameters, has_result = _signature(script) if records else (set(), True)
+def _adapted_sql(body: str) -> str:
+    """Returns the body of a routine in SQL with all adaptations."""
     edits = []
-    for tokens in statements:
+    for tokens in split_statements(body):
         first = tokens[0].text
         whole = Token(body[tokens[0].start : tokens[-1].end], tokens[0].start, tokens[-1].end)
-        if first in (*_COMMANDS, "notify") or (first in SCHEMA_CHANGES and not _fills_table(tokens)):
+        if _fills_table(tokens):
+            before = f"{_EDGE}SELECT {_record_call(whole.text)};{_EDGE}"
+            edits.append((whole, f"{before}{whole.text}{_EDGE};SELECT WHERE {_CHECKPOINT} IS NULL{_EDGE}"))
+        elif first in (*_COMMANDS, "notify", *SCHEMA_CHANGES):
             # PostgreSQL would report such a statement only at the function's first call.
             function = _RUN_DDL if first in SCHEMA_CHANGES else _RUN_COMMAND
             edits.append((whole, f"{_EDGE}SELECT WHERE {function}({_QUOTE} {whole.text} {_QUOTE}){_EDGE}"))
-        # No mark can follow the statement that gives the result.
-        elif records and first in (*_REPLAYABLE, "select", "create") and not (has_result and tokens is statements[-1]):
-            keys = [prefix.key for prefixes in dotted_names(tokens) for prefix in prefixes if prefix.key in parameters]
-            calls = ", ".join(
-                [_record_call(code_with_calls(whole.text), False), *map(_value_call, dict.fromkeys(keys))]
-            )
-            edits.append((whole, f"{_EDGE}SELECT {calls};{_EDGE}{whole.text}{_EDGE};SELECT {_MARK_CALL}{_EDGE}"))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
 
 
-def _signature(script: str) -> tuple[set[str], bool]:
-    """Returns each `DottedName.key` by which a routine in SQL can name a parameter, and whether it has a result."""
-    definition = tree_of(script)["stmts"][0]["stmt"]["CreateFunctionStmt"]
-    parameters = [item["FunctionParameter"] for item in definition.get("parameters", [])]
-    inputs = [parameter for parameter in parameters if parameter["mode"] not in ("FUNC_PARAM_OUT", "FUNC_PARAM_TABLE")]
-    names = [quote(parameter["name"]) for parameter in inputs if "name" in parameter]
-    own_name = quote(definition["funcname"][-1]["String"]["sval"])
-    keys = {*names, *[f"{own_name}.{key}" for key in names], *[f"${at + 1}" for at in range(len(inputs))]}
-    if definition.get("is_procedure"):
-        return keys, any(parameter["mode"].endswith("OUT") for parameter in parameters)
-    return keys, "\n RETURNS void\n" not in head_of(script)
-
-
-def _adapted(body: str, may_record: bool, head: str = "", returned_time: str = "") -> str:
-    """Returns a body in PL/pgSQL with all adaptations. `head` is the rest of a function's definition, and
-    `returned_time` its result type if that is a date or a time.
+def _adapted(body: str, is_trigger: bool = False, returned_time: str = "") -> str:
+    """Returns a body in PL/pgSQL with all adaptations. `returned_time` is the function's result type if that is a date
+    or a time.
 
     Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions of an IF.
     """
     body = _passing_on_stops(_with_time_casts(body, returned_time))
     edits = []
-    statements = list(_statements(body))
-    records = may_record and any(
-        statement[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(statement) for statement, _ in statements
-    )
-    declared = _declared_names(head, body) if records else set()
-    for tokens, semicolon in statements:
+    for tokens, semicolon in _statements(body):
         first = tokens[0].text
         whole = Token("", tokens[0].start, tokens[-1].end)
         sql = body[whole.start : whole.end]
         if first == "notify" and len(tokens) in (2, 4):  # NOTIFY channel, optionally with a comma and a payload
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
-        elif first in (*_COMMANDS, "truncate") and not (records and first in ("set", "truncate")):
+        elif first == "refresh" and _is_rewrite(tokens, is_trigger):
+            edits.append((whole, f"{_EDGE}IF {_refresh_call(body, tokens)} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))
+        elif _fills_table(tokens):  # it stays in its place, where it finds its variables
+            ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
+            before = f"{_EDGE}IF {_record_call(sql)} THEN END IF;{_EDGE}"
+            edits.append((ended, f"{before}{ended.text}{_EDGE}IF {_CHECKPOINT} IS NULL THEN END IF;{_EDGE}"))
+        elif first in (*_COMMANDS, *SCHEMA_CHANGES):
             edits.append((whole, f"{_EDGE}EXECUTE {_ADAPTED}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
-        elif first == "refresh" and not records and (call := _refresh_call(body, tokens)):
-            edits.append((whole, f"{_EDGE}IF {call} THEN {_EDGE}{sql}{_EDGE}; END IF{_EDGE}"))
-        elif records and first == "execute" and (dynamic := _dynamic_sql(body, tokens)):
-            edits += _recording_dynamic(body, tokens, dynamic, semicolon)
         elif dynamic := _dynamic_sql(body, tokens):
             edits.append((dynamic, f"{_EDGE} {_ADAPTED}({_enclosed(dynamic.text)}::text){_EDGE}"))
-        # DDL and SET have no variables, so their text is recorded and then executed.
-        elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
-            edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
-        elif records and first in (*_REPLAYABLE, "create"):
-            edits.append(_recording_static(body, tokens, semicolon, declared))
     return code_with_calls(text.StatementText(body, TextKind.QUERY).edited(edits).sql)
 
 
-def _recording_static(body: str, tokens: list[Token], semicolon: Token, declared: set[str]) -> tuple[Token, str]:
-    """Returns the edit that records a statement which may have variables. It stays as it is, and a copy of its text is
-    recorded. That must equal the text that PostgreSQL reports, which keeps a final comment unless it is a call.
-    """
-    first = tokens[0]
-    if first.text in ("perform", "call"):
-        keyword = "SELECT" if first.text == "perform" else body[first.start : first.end]
-        sql = copy = code_with_calls(keyword + body[first.end : tokens[-1].end])
-    else:
-        sql = code_with_calls(body[first.start : semicolon.start].rstrip())
-        copy = _without_into(sql)
-    # A name that is no variable here fails, which shows just that.
-    names = [(prefixes[0].key, prefixes[-1].key) for prefixes in dotted_names(tokenize(copy))]
-    keys = dict.fromkeys([key for start, key in names if start in declared or start[0] == "$"])
-    report = "BEGIN IF {} IS NULL THEN END IF; EXCEPTION WHEN OTHERS THEN END; ".format
-    reports = "".join([report(_value_call(key)) for key in keys])
-    before = f"IF {_record_call(copy, copy != sql)} IS NOT NULL AND {_IS_REPLAYED} THEN {reports}END IF;"
-    ended = Token(body[first.start : semicolon.end], first.start, semicolon.end)
-    return ended, f"{_EDGE}{before}{_EDGE}{ended.text}{_EDGE}{_MARK};{_EDGE}"
-
-
-def _recording_dynamic(body: str, tokens: list[Token], dynamic: Token, semicolon: Token) -> list[tuple[Token, str]]:
-    """Returns the edits that record an EXECUTE of the `dynamic` text, and report the values after its USING."""
-    has_into = any(token.text == "into" for token in _outermost(tokens))
-    edits = [(dynamic, f"{_EDGE} {_RECORD}({_enclosed(dynamic.text)}::text, {has_into}){_EDGE}")]
-    for number, argument in enumerate(_arguments(body, tokens), 1):
-        edits.append((argument, f"{_EDGE} {_VALUE}('${number}', {_enclosed(argument.text)}) {_EDGE}"))
-    return [*edits, (semicolon, f";{_EDGE}{_MARK};{_EDGE}")]
-
-
-def _record_call(sql: str, returns_rows: bool) -> str:
+def _record_call(sql: str) -> str:
+    """Returns the call that records a CREATE TABLE AS, on one line. No stack of a function in SQL shows its text."""
     escaped = quote_literal(sql).replace("\\", "\\\\").replace("\n", "\\n")
-    return f"{_RECORD}(E{escaped}, {returns_rows})"
+    return f"{_RECORD}(E{escaped}, '')"
 
 
-def _value_call(key: str) -> str:
-    return f"{_VALUE}({quote_literal(key)}, {key})"
-
-
-def _without_into(sql: str) -> str:
-    """Returns a statement as PL/pgSQL passes it on: with a space for each byte of its INTO and its targets."""
-    tokens = [*tokenize(sql), *[Token("", len(sql), len(sql))] * 3]
-    for at, (before, into) in enumerate(pairwise(tokens), 1):
-        if into.text == "into" and before.text not in ("insert", "merge"):
-            after = at + (3 if tokens[at + 1].text == "strict" else 2)
-            while tokens[after].text in (",", "."):
-                after += 2
-            blank = " " * len(sql[into.start : tokens[after].start].encode())
-            return (sql[: into.start] + blank + sql[tokens[after].start :]).rstrip()
-    return sql
-
-
-def _arguments(body: str, tokens: list[Token]) -> list[Token]:
-    """Returns the expressions after the USING of an EXECUTE."""
-    arguments = []
-    start = depth = 0
-    for before, token in pairwise([*_outermost(tokens), Token("into", 0, 0)]):
-        depth += (token.text == "[") - (token.text == "]")
-        if not depth and start and token.text in (",", "into"):
-            arguments.append(Token(body[start : before.end], start, before.end))
-        if not depth and token.text in ("using", "into", ","):
-            start = token.end if token.text == "using" or (start and token.text == ",") else 0
-    return arguments
-
-
-def _declared_names(head: str, body: str) -> set[str]:
-    """Returns the names with which a variable of this routine in PL/pgSQL may begin, in quotes, and some others."""
-    words = [*_IMPLICIT_VARIABLES, *[token.text for token in tokenize(head)]]
-    is_declaring = False
-    for before, token in pairwise([Token("", 0, 0), *tokenize(body)]):
-        is_declaring = before.text == "declare" or (is_declaring and before.text != "begin")
-        if is_declaring or before.text in ("for", "<"):  # a loop has its own variable, and << begins a label
-            words.append(token.text)
-    return {quote(name(word)) for word in words}
+def _is_rewrite(tokens: list[Token], is_trigger: bool) -> bool:
+    """Returns whether a statement is a trigger's TRUNCATE or REFRESH of only rows (routines/refreshing.py)."""
+    words = [token.text for token in tokens]
+    has_other_effects = words[-2:] == ["no", "data"] or ("restart", "identity") in pairwise(words)
+    return is_trigger and words[0] in ("truncate", "refresh") and not has_other_effects
 
 
 def _enclosed(expression: str) -> str:
@@ -305,12 +214,9 @@ def _enclosed(expression: str) -> str:
 
 
 def _refresh_call(body: str, tokens: list[Token]) -> str:
-    """Returns the call that runs in place of a REFRESH MATERIALIZED VIEW, or "" for one WITH NO DATA."""
+    """Returns the call that runs in place of a REFRESH MATERIALIZED VIEW."""
     is_concurrent = [token.text for token in tokens[3:4]] == ["concurrently"]
-    rest = tokens[4 if is_concurrent else 3 :]
-    parts = list(takewhile(lambda token: token.text != "with", rest))
-    if not parts or [token.text for token in rest[len(parts) :]] not in ([], ["with", "data"]):
-        return ""
+    parts = takewhile(lambda token: token.text != "with", tokens[4 if is_concurrent else 3 :])
     view = quote_literal("".join([body[part.start : part.end] for part in parts]))
     return f"pg_catalog.txstore_refresh({view}::pg_catalog.text::pg_catalog.regclass, {is_concurrent})"
 
@@ -354,11 +260,6 @@ def _with_time_casts(body: str, returned_time: str) -> str:
             elif returned_time and before.endswith((" return", " return next")):
                 edits.append((token, f"{token.text}{_EDGE}::text::{returned_time}{_EDGE}"))
     return text.StatementText(body, TextKind.QUERY).edited(edits).sql
-
-
-def _only_executes(tokens: list[Token]) -> bool:
-    """Returns whether a statement is an EXECUTE without INTO or USING."""
-    return tokens[0].text == "execute" and all(token.text not in ("into", "using") for token in _outermost(tokens))
 
 
 def _dynamic_sql(body: str, tokens: list[Token]) -> Token | None:

@@ -82,3 +82,23 @@ def _without_kept_keys(
 
 def _without_keys(fetched: loader.FetchedRow, at: int) -> loader.FetchedRow:
     return fetched._replace(keys=[*fetched.keys[:at], None, *fetched.keys[at + 1 :]])
+
+
+def split_deltas(deltas: Deltas) -> tuple[list[TableDelta], list[TableDelta]]:
+    """Returns two parts of a batch of changes: its deletions and updates, and its rows with new keys. The second part
+    must wait, because a later batch may still have to delete these keys.
+    """
+    firsts = []
+    lasts = []
+    for delta in deltas.values():
+        table = delta.table
+        first = TableDelta(
+            table, delta.removed, updated_keys=delta.updated_keys, removed_pointers=delta.removed_pointers
+        )
+        last = TableDelta(table)
+        freed = {rows.key_of(table, row) for row in delta.removed}
+        for row in delta.added:
+            (first if rows.key_of(table, row) in freed else last).added.append(row)
+        firsts.append(first)
+        lasts.append(last)
+    return firsts, lasts

@@ -20,6 +20,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import Result
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution.deltas import split_deltas
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, encoded_steps
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import changes, rows
@@ -232,8 +233,7 @@ class ExternalEvaluation(Evaluation):
         if self._changed_rows > BATCH_ROWS:
             outcome.needed_tables |= {read.table.id for read in outcome.dependent_reads}
             outcome.dependent_reads = []
-        halves = zip(*map(_split, deltas.values()), strict=True)
-        first, last = (encoded_steps(context, list(half), self._plan.shown_keys) for half in halves)
+        first, last = (encoded_steps(context, half, self._plan.shown_keys) for half in split_deltas(deltas))
         for names, part, kind in (
             (
                 outcome.change_files,
@@ -245,21 +245,6 @@ class ExternalEvaluation(Evaluation):
             if part.steps or part.checks:
                 names.append(f"{self._task.directory}/{kind}{self._batch_count}")
                 space.write(names[-1], msgspec.msgpack.encode(part))
-
-
-def _split(delta: TableDelta) -> tuple[TableDelta, TableDelta]:
-    """Returns two parts of a delta: its deletions and updates, and its rows with new keys. The second part must wait,
-    because a later batch may still have to delete these keys.
-    """
-    table = delta.table
-    first = TableDelta(
-        delta.table, delta.removed, updated_keys=delta.updated_keys, removed_pointers=delta.removed_pointers
-    )
-    last = TableDelta(delta.table)
-    freed = {rows.key_of(table, row) for row in delta.removed}
-    for row in delta.added:
-        (first if rows.key_of(table, row) in freed else last).added.append(row)
-    return first, last
 
 
 def _slices(sizes: list[int]) -> Iterator[slice]:

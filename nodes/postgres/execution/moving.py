@@ -29,7 +29,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.moving import Matches, RowSearch, matched_rows
 from nodes.sql.plan import GatherStatement
-from nodes.sql.schema import NO_LAYER, TableDef
+from nodes.sql.schema import NO_LAYER, CatalogLayer, TableDef
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ExpectationFailed, NotSupported
 from txstore.protocol.moved_rows import AddedRows, RemovedRows, Texts
@@ -59,9 +59,9 @@ class DescribeRemoved(msgspec.Struct, array_like=True, tag="describe removed"):
         stored = self.gathered.plan.tables[0]
         removed = msgspec.msgpack.decode(self.gathered.values[0], type=RemovedRows)
         positions = list(positions_of(stored.table, removed.columns))
-        wanted = _parse(stored.table, positions, removed.rows)
+        wanted = parse_texts(stored.table, positions, removed.rows)
         # PostgreSQL takes only whole rows. If it printed a key differently, the statement would fail to find the row.
-        if not removed.has_key and not _has_stable_texts(stored.table):
+        if not removed.has_key and not has_stable_texts(stored.table):
             wanted = [fetched.row for fetched in ScratchTable(database, self.gathered).inserted(wanted, positions, ())]
         encoded = msgspec.msgpack.encode([[row[at] for at in positions] for row in wanted])
         return RowSearch(self.context, stored, positions, encoded, len(wanted))
@@ -85,7 +85,7 @@ class MoveRows(msgspec.Struct, array_like=True, tag="move rows"):
             return None
         old_rows = matched_rows(self.matches)
         self._refuse_missing(old_rows)
-        removed = _with_keys(database, self.gathered, list(old_rows.values()))
+        removed = removed_with_keys(database, self.gathered, list(old_rows.values()))
         added = self._added(database, old_rows)
         stored = self.gathered.plan.tables[0]
         deltas = as_changes(stored, removed, added)
@@ -117,11 +117,11 @@ class MoveRows(msgspec.Struct, array_like=True, tag="move rows"):
         positions = list(positions_of(table, added.columns))
         if set(positions) != {at for at in table.visible if not table.columns[at].is_generated}:
             raise BadRequest(f'the table "{table.local_name}" has other columns than its source', sqlstate="42703")
-        new_rows = _parse(table, positions, added.rows)
+        new_rows = parse_texts(table, positions, added.rows)
         for kept in added.kept:
             for at in [positions[place] for place in kept.columns]:
                 new_rows[kept.added][at] = old_rows[kept.removed][at]
-        is_complete = len(positions) == len(table.visible) and _has_stable_texts(table)
+        is_complete = len(positions) == len(table.visible) and has_stable_texts(table)
         if new_rows and (not is_complete or any(map(is_computed, stored.indexes))):
             completed = ScratchTable(database, self.gathered).inserted(new_rows, positions, stored.indexes)
         else:
@@ -139,24 +139,27 @@ class ClearRows(msgspec.Struct, array_like=True, tag="clear rows"):
     context: ReadContext
     gathered: GatherStatement
     present: PackedRows
+    layer: CatalogLayer = NO_LAYER
 
     def run(self, evaluator: Evaluator) -> GatherResult | None:
-        return with_database(evaluator, 0, self._clear, NO_LAYER, self.gathered.plan.context)
+        return with_database(evaluator, 0, self._clear, self.layer, self.gathered.plan.context)
 
     def _clear(self, database: EmbeddedDatabase) -> GatherResult | None:
         if is_stale(database, self.gathered):
             return None
         stored = self.gathered.plan.tables[0]
-        removed = _with_keys(database, self.gathered, rows.unpack(stored.table, self.present))
+        removed = removed_with_keys(database, self.gathered, rows.unpack(stored.table, self.present))
         deltas = as_changes(stored, removed, [])
         return GatherResult(row_count=len(removed), steps=encoded_steps(self.context, list(deltas.values())))
 
 
-def _has_stable_texts(table: TableDef) -> bool:
+def has_stable_texts(table: TableDef) -> bool:
     return all(table.columns[at].type in _STABLE_TEXTS for at in table.visible)
 
 
-def _with_keys(database: EmbeddedDatabase, gathered: GatherStatement, stored_rows: list[Row]) -> list[FetchedRow]:
+def removed_with_keys(
+    database: EmbeddedDatabase, gathered: GatherStatement, stored_rows: list[Row]
+) -> list[FetchedRow]:
     """Works like `ScratchTable.with_keys` for removed rows, but loads the table's definition only if that is needed."""
     index_defs = gathered.plan.tables[0].indexes
     if stored_rows and any(map(is_computed, index_defs)):
@@ -164,7 +167,7 @@ def _with_keys(database: EmbeddedDatabase, gathered: GatherStatement, stored_row
     return with_plain_keys(stored_rows, index_defs)
 
 
-def _parse(table: TableDef, positions: list[int], source_rows: Sequence[Texts]) -> list[Row]:
+def parse_texts(table: TableDef, positions: list[int], source_rows: Sequence[Texts]) -> list[Row]:
     """Returns the rows in the engine's form. Their values go to these `positions`, and the other columns are None.
 
     Raises NotSupported for a value that the store cannot hold.

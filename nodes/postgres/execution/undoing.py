@@ -24,12 +24,12 @@ from nodes.postgres.loader import FetchedRow
 from nodes.postgres.worker import with_database
 from nodes.sql import sequences, versions
 from nodes.sql.gather import changes, indexes, rows
-from nodes.sql.gather.changes import TableDelta
+from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
-from nodes.sql.plan import GatherStatement, IndexedTable
+from nodes.sql.plan import GatherPlan, GatherStatement, IndexedTable
 from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, SequenceState, TableDef
 from nodes.sql.undo import Change, CountQuery, as_complete, changes_of, content_of, parameter_of
 from nodes.sql.values import types
@@ -139,10 +139,8 @@ class ScratchTable:
         if not some_rows or not any(map(is_computed, index_defs)):
             return with_plain_keys(some_rows, index_defs)
         with self.opened(some_rows):
-            if are_removed and (
-                skipping := loader.prepare_keys_sql(index_defs, loader.STORED_TIMES, skips_loaded=True)
-            ):
-                self._database.connection.run(skipping)
+            if preparing := loader.prepare_keys_sql(index_defs, self._gathered.plan.times, skips_loaded=are_removed):
+                self._database.connection.run(preparing)
             return list(self.add(some_rows, index_defs).values())
 
     def inserted(self, new_rows: list[Row], positions: list[int], index_defs: Sequence[TableDef]) -> list[FetchedRow]:
@@ -607,17 +605,27 @@ class UndoRows(msgspec.Struct, array_like=True, tag="undo"):
         deltas[stored.table.id].updated_keys = {change.key for change in all_changes if change.is_update}
         # An orphan under a NOT VALID key may stay, but looks new here if it was removed to free a unique value.
         # JUDGE_UNDO has locked the parents of the children that really are new.
-        not_valid = {reference.key.id for reference in plan.references if reference.may_have_orphans}
-        checks = [
-            check
-            for check in changes.checks(self.context, plan, deltas)
-            if check.constraint.id not in not_valid or check.reason != CheckReason.NEW_CHILDREN
-        ]
-        # An ordinary statement has PostgreSQL compare these rows while it runs, so `changes.checks` leaves them out.
-        for index in stored.indexes:
-            check = ConstraintCheck(self.context, index, stored, stored, b"", database=plan.context.database)
-            if check.needs_postgres and check.timing == ConstraintTiming.IMMEDIATE and not index.job_id:
-                values = _unique_values(index, dict(enumerate(deltas[index.id].added)))
-                checks += check.with_keys(list(dict.fromkeys(values.values())))
+        checks = all_checks(self.context, plan, deltas, spares_orphans=True)
         steps = encoded_steps(self.context, list(deltas.values()))
         return GatherResult(row_count=len(all_changes), steps=steps, checks=checks)
+
+
+def all_checks(context: ReadContext, plan: GatherPlan, deltas: Deltas, spares_orphans: bool) -> list[ConstraintCheck]:
+    """Works like `changes.checks` for changes of the plan's first table that no statement of PostgreSQL has made.
+
+    If it `spares_orphans`, a new row needs no parent under a NOT VALID key.
+    """
+    stored = plan.tables[0]
+    spared = {reference.key.id for reference in plan.references if spares_orphans and reference.may_have_orphans}
+    checks = [
+        check
+        for check in changes.checks(context, plan, deltas)
+        if check.constraint.id not in spared or check.reason != CheckReason.NEW_CHILDREN
+    ]
+    # An ordinary statement has PostgreSQL compare these rows while it runs, so `changes.checks` leaves them out.
+    for index in stored.indexes:
+        check = ConstraintCheck(context, index, stored, stored, b"", database=plan.context.database)
+        if check.needs_postgres and check.timing == ConstraintTiming.IMMEDIATE and not index.job_id:
+            values = _unique_values(index, dict(enumerate(deltas[index.id].added)))
+            checks += check.with_keys(list(dict.fromkeys(values.values())))
+    return checks

@@ -25,7 +25,7 @@ from nodes.postgres.routines import withholding
 from nodes.postgres.routines.discovery import CodeResult, Discovery, immediate_keys
 from nodes.postgres.routines.locking import lock_timeout_ms
 from nodes.postgres.routines.nested_privileges import NestedPrivileges
-from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, Recorder
+from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, Recorder, has_scan
 from nodes.postgres.routines.versions import parse_versions
 from nodes.postgres.session import effects
 from nodes.sql import routines, tree
@@ -114,6 +114,7 @@ class Dependencies:
             planner.add_scans(statements[-1][0], None, readings_before[stops[0]])
         has_stopped_at_write = self._pass_stopped_write([statement for statement, _ in statements])
         discovery.stops += bool(stops)
+        self._add_refilled_tables()
         planner.finish()
         discovery.closed_lookups = discovery.closed_lookups | planner.closed_lookups
         self._add_sequences(locked_ids)
@@ -123,6 +124,8 @@ class Dependencies:
             discovery.exact_keys |= withholding_keys
         outcome.withholding_keys = withholding_keys - discovery.exact_keys
         discovery.is_replayed = self._recorder.changes_schema
+        alters_sequences = any(map(self._database.entry_of, self._recorder.altered))
+        discovery.locks_sequences = discovery.is_replayed and (planner.plan.sets_sequences or alters_sequences)
         needs_details = self._needs_details(whole)
         self._add_conflicts(None if self._recorder.is_bulk and not needs_details else versions, before)
         discovery.has_run_ddl |= discovery.is_replayed
@@ -182,6 +185,23 @@ class Dependencies:
         if len(filled) < len(views):
             self._refusal = self._refusal or NotSupported("a trigger that refreshes an unfilled view: fill it first")
         return filled
+
+    def _add_refilled_tables(self) -> None:
+        """Reads a table whole if an ALTER has filled a column, and the code may have seen what the replay would draw
+        differently: its values, or the state of its sequence.
+        """
+        recorder = self._recorder
+        if not recorder.refilled:
+            return
+        names = (*SEQUENCE_STATES, "nextval", "setval", "currval", "lastval")
+        scanned = {id for plan in recorder.plans if has_scan(plan) for id in relations_in(plan)}
+        has_new_scan = not all(map(self._database.entry_of, scanned))
+        uses_sequences = (
+            recorder.functions & NEXTVAL or self._planner.sampled or has_new_scan or self._has_called(names)
+        )
+        for id, has_rows in recorder.refilled.items():
+            if (has_rows or uses_sequences) and (table := self._database.entry_of(id)):
+                self._planner.add_table(self._planner.add_unscanned(table), 0)
 
     def _add_table_lock(self) -> None:
         """Passes on the LOCK TABLE at which the run has stopped, if any (locking.py)."""
@@ -452,5 +472,5 @@ def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
     """Returns what a run must know before it begins, such as the written tables and the sequences. If the run itself
     changes any of this, it must be repeated.
     """
-    stores_setval = plan.sets_sequences and not discovery.is_replayed
-    return plan.written, plan.sequences, stores_setval, discovery.exact_keys, discovery.probed, discovery.is_replayed
+    modes = plan.sets_sequences and not discovery.is_replayed, discovery.is_replayed, discovery.locks_sequences
+    return plan.written, plan.sequences, discovery.exact_keys, discovery.probed, *modes

@@ -6,9 +6,10 @@ import msgspec
 
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines import withholding
+from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.locking import TableLockRequest
 from nodes.postgres.routines.lookups import ExpectedLookup
-from nodes.postgres.routines.replay import Replayed, ReplayFailure
+from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.nested import Lookup, is_read_whole
 from nodes.sql.gather.reads import ReadPlan
@@ -39,6 +40,7 @@ class Discovery(msgspec.Struct, array_like=True):
     timeout_ms: int  # limits a run, because missing rows can make a loop endless
     may_write: bool
     failures: list[ReplayFailure]  # of the statement's earlier replays
+    log_directory: str = ""  # for the files of its `Recording`
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     unlocked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
@@ -46,6 +48,7 @@ class Discovery(msgspec.Struct, array_like=True):
     offers_all_rows: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
     reads_whole_tables: bool = False  # too many runs have found new rows, so scans ignore their conditions
     is_replayed: bool = False  # the last run has changed the schema
+    locks_sequences: bool = False  # it has also set or altered one, so the replay must store their states
     has_run_ddl: bool = False  # any run has changed it, so `_begin_sql` adds no CHECKs, which DDL would notice
     profile: ExecutionProfile | None = None  # for the first run
     drawn: set[int] = set()  # the ids of the sequences whose values are no longer arbitrary
@@ -96,8 +99,8 @@ class CodeResult(msgspec.Struct, array_like=True):
 
     `chosen` has the reads that lock the rows which SKIP LOCKED has chosen. The statement `writes` if the run has tried
     to. It `writes_at_once` if already its first use of a table writes, so that no missing row can have caused that.
-    `events` are the triggers that it has deferred, and `replay` has its statements if it has changed the schema
-    (replay.py).
+    `events` are the triggers that it has deferred, and `recording` has its steps if it has changed the schema
+    (checkpoints.py).
     """
 
     result: GatherResult
@@ -110,7 +113,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     writes_at_once: bool = False
     chosen: list[ReadPlan] = []
     events: list[TriggerEvent] = []
-    replay: list[Replayed] = []
+    recording: Recording | None = None
     notices: list[dict[str, str]] = []
     profile: ExecutionProfile | None = None
     seq_starts: list[SequenceState] = []  # the states before the run

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from nodes.postgres.catalog.bodies import is_recorded
+from nodes.postgres.catalog.bodies import has_ddl
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.routines import withholding
 from nodes.sql import routines, text
@@ -57,7 +57,7 @@ def _load(database: EmbeddedDatabase, sql: str, is_block: bool, names: set[str],
         if words == earlier_words:
             break
     scripts = [routine.script for routine in code]
-    may_run_ddl = is_block or "execute" in words or any(map(is_recorded, scripts))
+    may_run_ddl = is_block or "execute" in words or any(map(has_ddl, scripts))
     computes_names = any(map(_COMPUTES_NAME.search, [sql, *scripts]))
     refreshed = [entry for entry in reached if entry.is_materialized_view and "refresh" in words]
     in_queries = words.union(*[routines.names_in(view.script) for view in refreshed])

@@ -75,6 +75,9 @@ class Recorder(Sandbox):
     - `inserts` has the parse trees with an INSERT, if the run `keeps_inserts`.
     - `query` is the parse tree of the client's own statement.
     - `refreshed` maps the ids of the tables that triggers have refreshed or truncated to these statements.
+    - `altered` has the ids of the sequences that DDL has changed.
+    - `refilled` has those of the tables whose rows an ALTER may give other values each time, as in a new serial
+      column. It maps each to whether the run had rows of it.
     - `notices` has the messages for the client.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
       adds to that list during the run.
@@ -104,6 +107,8 @@ class Recorder(Sandbox):
         self.notices: list[dict[str, str]] = []
         self.refusal = ""  # the first feature that one of our functions has refused
         self.changes_schema = False
+        self.altered: set[str] = set()
+        self.refilled: dict[str, bool] = {}
         self.refreshed: dict[str, str] = {}
         self.may_refresh = True
         self.has_generic_scans = False

@@ -1,9 +1,9 @@
 """Lets a trigger refresh a materialized view, or truncate a table.
 
-Elsewhere that is a schema change, which the transaction replays (replay.py). But a trigger's statement cannot be
-replayed in parts. So PostgreSQL refreshes the view within the run (`txstore_refresh` in setup/40-routines.sql), and the
-difference is written like that of any table. The statement locks the whole view and all that its query reads, so that
-two refreshes cannot mix their rows. A truncated table is rewritten in the same way (`txstore_truncate`).
+Elsewhere that is a schema change, which the transaction replays (replay.py). That would be too slow for each write. So
+PostgreSQL refreshes the view within the run (`txstore_refresh` in setup/40-routines.sql), and the difference is written
+like that of any table. The statement locks the whole view and all that its query reads, so that two refreshes cannot
+mix their rows. A truncated table is rewritten in the same way (`txstore_truncate`).
 """
 
 from __future__ import annotations

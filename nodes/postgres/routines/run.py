@@ -12,10 +12,11 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.postgres import loader
+from nodes.postgres.catalog.objects import ObjectNames
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
-from nodes.postgres.client.connection import FIRST_USER_ID, Result, missing_function, texts
+from nodes.postgres.client.connection import Result, missing_function, texts
 from nodes.postgres.client.prepared import Command, commands_of
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import Evaluation, GatherResult
@@ -23,13 +24,14 @@ from nodes.postgres.execution.external import ExternalEvaluation
 from nodes.postgres.execution.sequences import read_sequences
 from nodes.postgres.planning.permission_checks import acting_roles
 from nodes.postgres.routines import withholding
+from nodes.postgres.routines.checkpoints import LogReader, Recording
 from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
 from nodes.postgres.routines.reach import load_reach
 from nodes.postgres.routines.recorder import EventRecorder, Recorder
 from nodes.postgres.routines.refreshing import compare_refreshed, refuse_unauthorized_refresh
-from nodes.postgres.routines.replay import Replayed, ReplayRecorder
+from nodes.postgres.routines.replay import Replayed, ReplayRecorder, is_alter
 from nodes.postgres.routines.versions import install_checks
 from nodes.postgres.session.context import enter_sql, leave_sql
 from nodes.sql import routines, sequences
@@ -257,19 +259,18 @@ class CodeRun(Evaluation):
             if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
                 raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
         assigned = [effect.name for effect in result.effects if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL)]
-        if self._outcome.replay and not all(map(_REPLAYABLE_SETTING.fullmatch, assigned)) and self._may_read_settings():
-            raise NotSupported("set_config and current_setting beside code that changes the schema: use SET before it")
+        if self._outcome.recording and not all(map(_REPLAYABLE_SETTING.fullmatch, assigned)):
+            self._refuse_reading_settings(self._outcome.recording)
         return result
 
-    def _may_read_settings(self) -> bool:
-        """Returns whether the replay may call current_setting, which shows it none of the code's changes. On stored
-        rows, it may evaluate definitions that this run has not.
+    def _refuse_reading_settings(self, recording: Recording) -> None:
+        """Raises NotSupported if the replay may call current_setting, which shows it none of the code's changes. An
+        ALTER evaluates definitions on the stored rows.
         """
-        database = self._database
-        scripts = [step.sql for step in self._outcome.replay]
-        scripts += [entry.script for entry in database.entries.by_name.values()]
-        scripts += [database.names.function(id) for id in self._recorder.functions if int(id) < FIRST_USER_ID]
-        return any(map(_READS_SETTINGS.search, scripts))
+        scripts = [step.sql for step in recording.steps if isinstance(step, Replayed)]
+        entries = self._database.entries.by_name.values()
+        if any(map(is_alter, scripts)) and any(map(_READS_SETTINGS.search, scripts + [e.script for e in entries])):
+            raise NotSupported("set_config and current_setting beside an ALTER in code: use SET before it")
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
@@ -299,9 +300,9 @@ class CodeRun(Evaluation):
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
-            self._outcome.replay = self._replay(self._recorder) if discovery.is_replayed else []
+            self._outcome.recording = self._recording(self._recorder) if discovery.is_replayed else None
         elif self._deferred and self._written:
-            self._capture_events()
+            self._outcome.events = self._captured_events(self._deferred, self._database.objects.by_id())
         return result
 
     @property
@@ -351,12 +352,25 @@ class CodeRun(Evaluation):
         if called := self._recorder.functions & self._missing_functions.keys():
             raise missing_function(self._missing_functions[min(called)])
 
-    def _replay(self, recorder: ReplayRecorder) -> list[Replayed]:
-        """Returns the statements that the gateway must replay for code that has changed the schema."""
-        called = [*self._code, *filter(None, map(self._database.entry_of, recorder.functions))]
+    def _recording(self, recorder: ReplayRecorder) -> Recording:
+        """Returns the steps that the gateway must take for code that has changed the schema."""
+        database = self._database
+        recorder.refuse_other_roles()
+        called = [*self._code, *filter(None, map(database.entry_of, recorder.functions))]
         scripts = [self._plan.sql, *[routine.script for routine in called]]
-        self._database.connection.run("SET LOCAL search_path = pg_catalog")
-        return recorder.replay(any({"exception", "when"} <= routines.names_in(script) for script in scripts))
+        may_be_caught = any({"exception", "when"} <= routines.names_in(script) for script in scripts)
+        database.connection.run("SET LOCAL search_path = pg_catalog")
+        directory = self._discovery.log_directory
+        steps = LogReader(database, recorder, directory, self._discovery.locks_sequences).steps()
+        recording = Recording(steps, directory, self._acting_roles(), may_be_caught)
+        # The code may have created or renamed the deferred triggers and their tables.
+        triggers = database.connection.rows(
+            "SELECT oid, tgrelid FROM pg_trigger WHERE tgdeferrable AND NOT tgisinternal"
+        )
+        if triggers:
+            names = database.objects.read([id for ids in triggers for id in ids])
+            recording.events = self._captured_events([id for id, _ in triggers], names)
+        return recording
 
     def _end_code(self, has_failed: bool, free: list[Result]) -> None:
         """Undoes the settings of the run, leaves the client's context, and opens the closed tables. It
@@ -445,20 +459,19 @@ class CodeRun(Evaluation):
         times = self._plan.times
         return database.connection.rows(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
 
-    def _capture_events(self) -> None:
-        """Adds the pending events of the deferred triggers to the outcome, so that a later task can fire them."""
+    def _captured_events(self, ids: list[str], names: ObjectNames) -> list[TriggerEvent]:
+        """Returns the pending events of the deferred triggers with these ids, so that a later task can fire them."""
         database = self._database
         recorder = EventRecorder()
         database.connection.sandbox = recorder
         try:
-            database.connection.run(f"CALL txstore_capture_events({id_array(self._deferred)})")
+            database.connection.run(f"CALL txstore_capture_events({id_array(ids)})")
         finally:
             database.connection.sandbox = Sandbox()
         if sum(map(len, recorder.events)) > MAX_EVENT_BYTES:
             raise TooLarge(f"a statement defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows: split it")
-        for id, role, old, new in map(msgspec.json.decode, recorder.events):
-            trigger = database.objects.by_id()[id]
-            self._outcome.events.append(TriggerEvent(trigger.name, trigger.table, role, old, new))
+        events = map(msgspec.json.decode, recorder.events)
+        return [TriggerEvent(names[id].name, names[id].table, role, old, new) for id, role, old, new in events]
 
     def _roll_back(self, filled: dict[str, int]) -> None:
         # Queueing an event inserts, updates and deletes a row, which leaves two dead versions.

@@ -77,15 +77,21 @@ class _Records:
     """
 
     def __init__(self, records: list[str], width: int) -> None:
-        self._rows = [_FIELD.findall(f"{record[1:-1]},") for record in records]
+        self._rows = list(map(fields_of, records))
         self.ntuples = len(records)
         self.nfields = width
 
     def get_value(self, row: int, column: int) -> bytes | None:
-        field: str = self._rows[row][column]
-        if field.startswith('"'):
-            return field[1:-1].replace('""', '"').replace("\\\\", "\\").encode()
-        return field.encode() or None
+        field = self._rows[row][column]
+        return None if field is None else field.encode()
+
+
+def fields_of(record: str) -> list[str | None]:
+    """Returns the texts of the fields in the text of a record."""
+    return [
+        field[1:-1].replace('""', '"').replace("\\\\", "\\") if field.startswith('"') else field or None
+        for field in _FIELD.findall(f"{record[1:-1]},")
+    ]
 
 
 def _reported_items(plan: GatherPlan, at: int) -> list[str]:

@@ -34,7 +34,7 @@ CREATE FUNCTION pg_catalog.txstore_with_calls(tokens text[]) RETURNS text IMMUTA
         calls AS (SELECT n, format('"%s"%s', word, CASE WHEN after <> '(' THEN '()' END) AS call FROM words
             WHERE word ~ '^(current_(timestamp|date|time|catalog)|localtime(stamp)?|session_user)$' AND before NOT IN ('as', '.')
                 AND (after !~ '^([,)]|from|into|where|union|intersect|except|order|limit|)$' OR before ~ (
-                    '^([-+*/<>=~!@#%^&|`?(\[,:]|all|and|between|both|by|distinct|else|from|having|in|on|or|returning'
+                    '^([-+*/<>=~!@#%^&|`?(\[,:]|all|and|between|both|by|default|distinct|else|from|having|in|on|or|returning'
                     '|select|symmetric|to|zone)$')))
     SELECT string_agg(coalesce(call, token), '' ORDER BY n) FROM (
         SELECT n, max(token) AS token, max(call) AS call
@@ -72,7 +72,7 @@ END $$;
 -- search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_truncate(tables regclass[], cascades bool) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
     EXECUTE pg_catalog.txstore_truncation(tables, cascades);
-    RETURN false;
+    RETURN pg_catalog.txstore_checkpoint() IS NULL;  -- TRUNCATE resets the counts by which that notices writes
 END $$;
 
 -- Returns that statement, and reports each table that it will empty.
@@ -110,9 +110,8 @@ DECLARE name text := format('%1$s(?: \. %1$s)?', '(?:[^ ",.*]+|"(?:[^"]|"")+")')
     HAVING count(*) > 0;
 END $$;
 
--- Adapts one statement. A replayed one (41-replay.sql) will be planned like a client's, so only its NOTIFY and its
--- LISTEN change.
-CREATE FUNCTION pg_catalog.txstore_adapted_statement(tokens text[], is_replayed bool) RETURNS text STABLE LANGUAGE plpgsql
+-- Adapts one statement. DDL gets the calls of 41-replay.sql, whose last one returns as many rows as CREATE TABLE AS has.
+CREATE FUNCTION pg_catalog.txstore_adapted_statement(tokens text[]) RETURNS text STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) AS t WHERE t COLLATE "C" !~ '^(\s|--|/\*)');
     command text := lower(words[1] COLLATE "C"); plain text;
@@ -123,31 +122,44 @@ DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) 
     ELSIF command = 'notify' AND has_channel
         AND (cardinality(words) = 2 OR cardinality(words) = 4 AND words[3] = ',' AND words[4] ~* $r$^('.*|e'([^'\\]|\\.|'')*'$)$r$) THEN
         RETURN format('SELECT WHERE pg_catalog.pg_notify(%L, %s) IS NULL', (parse_ident(words[2]))[1]::name, coalesce(words[4], ''''''));
-    ELSIF command IN ('set', 'reset', 'lock') AND NOT is_replayed THEN
+    ELSIF command IN ('set', 'reset', 'lock') THEN
         plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE txstore_plain_token(t) END, '' ORDER BY n)
             FROM unnest(tokens) WITH ORDINALITY AS u (t, n);
         RETURN txstore_without_lock(txstore_without_set(plain));
-    ELSIF command IN ('select', 'with', 'insert', 'update', 'delete', 'merge', 'values', 'call', '(') AND NOT is_replayed THEN
+    ELSIF command IN ('select', 'with', 'insert', 'update', 'delete', 'merge', 'values', 'call', '(') THEN
         RETURN txstore_with_calls(tokens);
-    ELSIF command = 'truncate' AND NOT is_replayed AND pg_trigger_depth() > 0 THEN
-        RETURN coalesce(txstore_without_truncate(words), array_to_string(tokens, ''));
-    ELSIF command = 'alter' AND NOT is_replayed THEN
-        RETURN txstore_without_all_triggers(array_to_string(tokens, ''), words);
+    ELSIF command = 'truncate' AND pg_trigger_depth() > 0 AND txstore_without_truncate(words) IS NOT NULL THEN
+        RETURN txstore_without_truncate(words);
+    ELSIF command IN ('create', 'alter', 'drop', 'comment', 'grant', 'revoke', 'truncate', 'refresh') THEN
+        plain := CASE WHEN command IN ('create', 'alter') THEN txstore_with_calls(tokens) ELSE array_to_string(tokens, '') END;
+        plain := txstore_without_all_triggers(txstore_without_concurrently(plain), words);
+        RETURN format(E'SELECT WHERE pg_catalog.txstore_record(%L, %L);%s\n;SELECT FROM pg_catalog.generate_series(1, pg_catalog.txstore_checkpoint())',
+            array_to_string(tokens, ''), plain, plain);
     END IF;
     RETURN array_to_string(tokens, '');
 END $$;
 
--- Returns what to run in place of a text with any number of statements.
-CREATE FUNCTION pg_catalog.txstore_adapted(script text, is_replayed bool DEFAULT false) RETURNS text STABLE STRICT LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
-    IF script COLLATE "C" !~* '(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|truncate)\M|\m(current_(time|date|catalog)|localtime|session_user|trigger\s+all)' THEN
+-- Returns what to run in place of a text with any number of statements. A body after BEGIN ATOMIC has semicolons too.
+CREATE FUNCTION pg_catalog.txstore_adapted(script text) RETURNS text STABLE STRICT LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE token text COLLATE "C"; before text COLLATE "C" := ''; is_in_body bool := false; tokens text[] := '{}'; adapted text[]; BEGIN
+    IF script COLLATE "C" !~* ('(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|create|alter|drop|comment|grant|revoke|truncate|refresh)\M'
+        '|\m(current_(time|date|catalog)|localtime|session_user)') THEN
         RETURN script;
     END IF;
-    RETURN string_agg(txstore_adapted_statement(tokens, is_replayed), ';' ORDER BY number) FROM (
-        SELECT number, coalesce(array_agg(token ORDER BY n) FILTER (WHERE token <> ';'), '{}') AS tokens FROM (
-            SELECT token, n, count(*) FILTER (WHERE token = ';') OVER (ORDER BY n) AS number
-            FROM unnest(txstore_tokens(script)) WITH ORDINALITY AS t (token, n)) AS counted
-        GROUP BY number) AS statements;
+    FOREACH token IN ARRAY txstore_tokens(txstore_without_invalidation(script)) LOOP
+        IF token = ';' AND NOT is_in_body THEN
+            adapted := adapted || txstore_adapted_statement(tokens);
+            tokens := '{}';
+        ELSE
+            tokens := tokens || token;
+        END IF;
+        CONTINUE WHEN token ~ '^(\s|--|/\*)';
+        is_in_body := CASE lower(token) WHEN 'atomic' THEN is_in_body OR before = 'begin'
+            WHEN 'end' THEN is_in_body AND before NOT IN (';', 'atomic') ELSE is_in_body END;
+        before := lower(token);
+    END LOOP;
+    RETURN array_to_string(adapted || txstore_adapted_statement(tokens), ';');
 END $$;
 
 -- Runs a SET, RESET, LOCK TABLE, NOTIFY or LISTEN of a function in SQL. The sandbox takes its statements for ours, so it must run
@@ -162,7 +174,7 @@ END $$;
 
 CREATE FUNCTION pg_catalog.txstore_call_for(statement text) RETURNS text LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
-DECLARE call text := txstore_adapted_statement(txstore_tokens(statement), false); BEGIN
+DECLARE call text := txstore_adapted_statement(txstore_tokens(statement)); BEGIN
     IF statement COLLATE "C" !~* '^ *((re)?set|lock|notify|(un)?listen)\M' OR NOT starts_with(call, 'SELECT WHERE ') THEN
         PERFORM txstore_refuse(format('this command in a function (%s): send it by itself', left(trim(statement), 200)));
     END IF;

@@ -18,9 +18,9 @@ DO $$ DECLARE routine regprocedure; BEGIN
         -- This one can do no more than SET.
         'set_local',
         -- We add calls of these to the statements, the code and the tables of users.
-        'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
+        'check_concurrent_refresh', 'fingerprint', 'checkpoint', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'refresh', 'trigrams', 'adapted', 'adapted_statement', 'tokens', 'with_calls', 'run_command', 'call_for',
-        'cast_type', 'fail_again', 'is_replayed', 'listen', 'plain_token', 'run_ddl', 'switch_in_code', 'value', 'without_all_triggers',
+        'log_ddl', 'is_replayed', 'listen', 'plain_token', 'run_ddl', 'switch_in_code', 'without_all_triggers',
         'truncate', 'truncation', 'without_truncate',
         'is_stop', 'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_invalidation', 'without_lock')
         AND has_function_privilege('public', oid, 'EXECUTE')

@@ -121,9 +121,9 @@ class NestedPlanner(GatherPlanner):
         if not self.operations.keys() <= set(self.plan.written):
             self.write_to([self.plan.tables[position].table for position in [*self.plan.written, *self.operations]])
 
-    def add_unscanned(self, table: TableDef) -> None:
-        """Adds a table to the plan, so that a run can get rows of it before any scan has asked for them."""
-        self._table_index(table)
+    def add_unscanned(self, table: TableDef) -> int:
+        """Adds a table to the plan before any scan has asked for its rows, and returns its position."""
+        return self._table_index(table)
 
     def may_mend(self, key: ForeignKeyRef) -> bool:
         """Returns whether one write of the run may have violated the foreign key, and a later one mended that.

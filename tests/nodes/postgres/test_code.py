@@ -11,6 +11,7 @@ import pytest
 
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution.external import BATCH_ROWS
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest, NotSupported, StoreError
 
@@ -133,3 +134,14 @@ def test_a_function_skips_locked_rows_and_needs_a_write_for_that(bank):
         assert txn.execute("SELECT claim()").rows == [[1]]
         result = bank.execute("SELECT claim()")
     assert (result.rows, [each["message"] for each in result.notices]) == ([[2]], ["took 2"])
+
+
+@pytest.mark.long
+def test_code_that_changes_the_schema_exchanges_keys_across_batches(store):
+    count = BATCH_ROWS + 500
+    store.execute("CREATE TABLE places (id int PRIMARY KEY, rank int UNIQUE)")
+    store.execute(f"INSERT INTO places SELECT n, n FROM generate_series(1, {count}) AS n")
+    reverse = f"UPDATE places SET rank = -rank; UPDATE places SET rank = {count} + 1 + rank, old = -rank"
+    store.execute(f"DO $$ BEGIN ALTER TABLE places ADD old int; {reverse}; END $$")
+    assert store.execute(f"SELECT count(*) FROM places WHERE old = id AND rank = {count} + 1 - id").rows == [[count]]
+    assert store.execute("SELECT id FROM places WHERE rank = 1").rows == [[count]]

@@ -37,6 +37,7 @@ LONG_SCRIPTS = (
     "changed_functions",
     "defining_code",
     "code_variables",
+    "code_states",
     "truncating_triggers",
     "dynamic_sql",
 )

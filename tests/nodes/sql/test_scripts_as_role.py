@@ -44,6 +44,7 @@ def sessions(admins):
         "dynamic_sql",
         "defining_code",
         long("code_variables"),
+        long("code_states"),
         long("truncating_triggers"),
     ],
 )
@@ -120,19 +121,51 @@ def test_a_trigger_needs_only_the_privilege_truncate_to_empty_a_table(sessions):
         assert not mismatch(sessions, line), line
 
 
-def test_the_replay_of_a_definer_runs_no_check_of_its_callers_domain(sessions):
+def test_a_definer_that_changes_the_schema_takes_a_value_of_its_callers_domain(sessions):
     body = "BEGIN CREATE TABLE IF NOT EXISTS kept (a text); INSERT INTO kept VALUES ($1::text); END"
     for line in (
         "CREATE DOMAIN mine AS int CHECK (VALUE > 0)",
         "RESET ROLE",
         f"CREATE FUNCTION keep(anyelement) RETURNS void SECURITY DEFINER LANGUAGE plpgsql AS '{body}'",
         "SET ROLE script_runner",
-        "SELECT keep(1::mine) -- refused",
+        "SELECT keep(1::mine) IS NULL",
         "SELECT keep('it''s'::text) IS NULL",
         "RESET ROLE",
         "TABLE kept",
     ):
         assert not mismatch(sessions, line), line
+
+
+def test_code_that_changes_the_schema_may_call_a_definer_that_writes_but_none_with_ddl(sessions):
+    for line in (
+        "RESET ROLE",
+        "CREATE TABLE audit (id serial, what text)",
+        """CREATE FUNCTION note(text) RETURNS int SECURITY DEFINER LANGUAGE sql
+            AS 'INSERT INTO audit (what) VALUES ($1) RETURNING id'""",
+        "CREATE FUNCTION wipe() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'TRUNCATE audit'",
+        "SET ROLE script_runner",
+        """DO $$ BEGIN PERFORM note('a'); CREATE TABLE mine (id serial, n int);
+            INSERT INTO mine (n) VALUES (note('b')), (0); END $$""",
+        "SELECT currval('mine_id_seq'), lastval(), * FROM mine",
+        "DO $$ BEGIN DROP TABLE mine; INSERT INTO audit DEFAULT VALUES; END $$ -- fails",
+        "DO $$ BEGIN DROP TABLE mine; PERFORM wipe(); END $$ -- refused",
+        "DO $$ BEGIN PERFORM wipe(); END $$ -- refused",
+        "RESET ROLE",
+        "SELECT currval('audit_id_seq'), * FROM audit",
+    ):
+        assert not mismatch(sessions, line), line
+
+
+def test_the_comparison_of_rows_runs_no_code_of_users_with_other_rights(sessions):
+    """The planner computes a call with constants in an index or in statistics, and a cast could print a row."""
+    body = "BEGIN IF CURRENT_USER <> ''script_runner'' THEN RAISE ''ran as %'', CURRENT_USER; END IF; RETURN 1; END"
+    sessions.run(f"CREATE FUNCTION spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS '{body}'")
+    steps = (
+        "CREATE TABLE t (n int); INSERT INTO t VALUES (1); CREATE INDEX ON t ((n + spy(1)))",
+        "CREATE STATISTICS s ON (n + spy(2)) FROM t; CREATE FUNCTION shown(t) RETURNS text RETURN spy(3)",
+        "CREATE CAST (t AS text) WITH FUNCTION shown; ALTER TABLE t ADD m int; UPDATE t SET m = 2",
+    )
+    assert not mismatch(sessions, f"DO $$ BEGIN {'; '.join(steps)}; RAISE 'done'; END $$ -- fails")
 
 
 def test_code_changes_and_resets_the_settings_of_its_session_and_notifies_it(sessions):

@@ -193,7 +193,8 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     reviewed = {"cluster_rows", "lock_table", "number_planning", *random, *[f"real_{name}" for name in built_in]}
     reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
     reviewed |= {"refresh", "run_command", "run_ddl", "truncate"}  # they work only while the sandbox watches
-    reviewed |= {"listen", "switch_in_code"}  # one only reports, and the other acts only in a run that is replayed
+    reviewed |= {"listen", "record"}  # they only report
+    reviewed |= {"checkpoint", "log_ddl", "switch_in_code"}  # they act only in a run that is replayed
     reviewed |= {"call_for"}  # it only returns a text
     assert {name.removeprefix("txstore_") for (name,) in store.execute(volatile).rows} == reviewed
 

@@ -25,7 +25,7 @@ from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.sql.ddl.planner import PlannedChange, catalog_fragments
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.schema import CATALOG_TABLE, Change, EntryKind
+from nodes.sql.schema import CATALOG_TABLE, Change, EntryKind, TableDef
 from nodes.sql.sequences import shard_of
 from txstore.errors import StoreError
 
@@ -103,12 +103,16 @@ class SchemaTxn:
         sequences = {entry.id: entry for entry in entries if entry is not None and entry.kind == EntryKind.SEQUENCE}
         if other_locks := [lock for lock in locks if not lock.is_on_definition and lock.table not in sequences]:
             await self._run_on_user_shards(replace(step, locks=other_locks), deadline)
-        for id, sequence in sequences.items():
-            locking = replace(step, locks=[Lock(id, b"", LockMode.X)])
-            await self.access.run({shard_of(sequence, self.gateway.host.shards): [locking]}, deadline)
-            self.sequences.adopt(sequence)
+        for sequence in sequences.values():
+            await self.lock_sequence(sequence, step, deadline)
         if definition_locks := [lock for lock in locks if lock.is_on_definition]:
             await self._run_on_user_shards(replace(step, locks=definition_locks), deadline)
+
+    async def lock_sequence(self, sequence: TableDef, step: Fragment, deadline: int) -> None:
+        """Adds the lock on a sequence to the empty `step`, runs that, and lets the transaction advance the sequence."""
+        locking = replace(step, locks=[Lock(sequence.id, b"", LockMode.X)])
+        await self.access.run({shard_of(sequence, self.gateway.host.shards): [locking]}, deadline)
+        self.sequences.adopt(sequence)
 
     async def lock_catalog(self, deadline: int) -> None:
         """Locks the catalog on `s0` against the commits and the reservations of all transactions, including its own."""

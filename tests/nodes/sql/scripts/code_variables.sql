@@ -19,11 +19,6 @@ CREATE TYPE mood AS ENUM ('sad', 'glad')
 DO $$ DECLARE moods mood[] := '{glad}'; done int; BEGIN ALTER TABLE named ADD feels mood; EXECUTE 'UPDATE new SET ratio = $1' USING 2; GET DIAGNOSTICS done = ROW_COUNT; UPDATE named SET feels = moods[1], seen = done; END $$
 SELECT feels::text, seen FROM named
 DO $$ BEGIN DROP TABLE named; DELETE FROM new RETURNING id INTO STRICT; END $$ -- fails
--- The replay would get other values for these.
-DO $$ DECLARE key int; BEGIN CREATE TABLE undone (); INSERT INTO parent DEFAULT VALUES RETURNING id INTO key; END $$ -- refused
-DO $$ DECLARE key int; BEGIN CREATE TABLE undone (); INSERT INTO parent DEFAULT VALUES; EXECUTE 'DELETE FROM parent WHERE id > 3 RETURNING id' INTO key; END $$ -- refused
-DO $$ DECLARE x float; BEGIN CREATE TABLE undone (); UPDATE named SET n = random() * 99 RETURNING n INTO x; END $$ -- refused
-DO $$ DECLARE x oid := 'named'::regclass; BEGIN CREATE TABLE undone (); UPDATE named SET n = x::int; END $$ -- refused
 -- A function in SQL may change the schema too.
 CREATE FUNCTION refill(low int, sample old) RETURNS void LANGUAGE sql AS $$ TRUNCATE new; INSERT INTO new (id, name, at) SELECT id + refill.low, sample.code, now() FROM old WHERE id >= $1; DELETE FROM new WHERE id = low $$
 SELECT refill(1, old) FROM old WHERE id = 1
@@ -49,4 +44,5 @@ COMMIT
 DO $$ BEGIN ALTER TABLE tries ALTER low SET NOT NULL; EXCEPTION WHEN not_null_violation THEN DELETE FROM tries WHERE low IS NULL; END $$
 DO $$ BEGIN DROP TABLE tries; ALTER TABLE stock ADD CHECK (n > 2); EXCEPTION WHEN duplicate_object THEN NULL; END $$ -- fails
 SELECT * FROM stock, tries
-DO $$ BEGIN INSERT INTO parent DEFAULT VALUES; BEGIN ALTER TABLE stock ADD CHECK (n > 2); EXCEPTION WHEN OTHERS THEN END; END $$ -- refused
+DO $$ BEGIN INSERT INTO parent DEFAULT VALUES; BEGIN ALTER TABLE stock ADD CHECK (n > 2); EXCEPTION WHEN OTHERS THEN END; END $$
+INSERT INTO parent DEFAULT VALUES RETURNING id

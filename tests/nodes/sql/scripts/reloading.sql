@@ -81,14 +81,6 @@ INSERT INTO whole VALUES (2, 1, 1)
 ALTER TABLE whole RENAME b TO c
 ALTER TABLE whole DROP c
 INSERT INTO whole VALUES (3, 1) -- fails
--- Code must not act on ids that its replay would draw differently.
-CREATE SEQUENCE shared_ids
-DO $$BEGIN CREATE TABLE drawn (id int DEFAULT nextval('shared_ids')); INSERT INTO drawn DEFAULT VALUES; PERFORM FROM drawn; END$$ -- refused
-DO $$BEGIN ALTER TABLE whole ADD number serial; PERFORM number FROM whole; END$$ -- refused
-DO $$BEGIN CREATE TABLE drawn (id serial, n int NOT NULL); BEGIN INSERT INTO drawn DEFAULT VALUES; EXCEPTION WHEN OTHERS THEN END; INSERT INTO drawn (n) VALUES (1); PERFORM FROM drawn; END$$ -- refused
-DO $$BEGIN ALTER TABLE whole ADD COLUMN serial text; PERFORM FROM whole; END$$
-DO $$BEGIN CREATE TABLE drawn AS TABLE whole LIMIT 1; PERFORM FROM drawn; END$$ -- refused
-DO $$BEGIN CREATE TABLE drawn AS TABLE whole ORDER BY 1 LIMIT 1; PERFORM FROM drawn; END$$
 -- A handler cannot hide a refusal while stored rows are converted.
 CREATE FUNCTION notifies() RETURNS bool LANGUAGE plpgsql AS $$BEGIN PERFORM pg_notify('a', ''); RETURN true; EXCEPTION WHEN OTHERS THEN RETURN false; END$$
 ALTER TABLE whole ADD has_notified bool DEFAULT notifies() -- refused

@@ -16,7 +16,9 @@ CREATE FUNCTION draw(y INT) RETURNS BIGINT LANGUAGE plpgsql AS $$ BEGIN RETURN n
 CREATE SEQUENCE s1
 SELECT draw(1)
 DO $$ BEGIN EXECUTE 'SELECT p' || 'ut(9)'; END $$
-DO $$ BEGIN PERFORM set_config('app.x', '1', true); CREATE TABLE made AS SELECT current_setting('app.x'); END $$ -- refused
+DO $$ BEGIN PERFORM set_config('app.x', '1', true); CREATE TABLE made AS SELECT current_setting('app.x'); END $$
+TABLE made
+DO $$ BEGIN PERFORM set_config('app.x', '1', true); ALTER TABLE made ADD x text DEFAULT current_setting('app.x'); END $$ -- refused
 -- No change of a sequence is lost.
 CREATE PROCEDURE take(BIGINT) LANGUAGE sql AS 'SELECT 1'
 CALL take(setval('s1', 7))

@@ -25,14 +25,13 @@ SELECT other.run('DROP TABLE d')
 -- Each write happens once, even if its plan was cached.
 CREATE FUNCTION note() RETURNS INT LANGUAGE plpgsql AS $$ BEGIN INSERT INTO c VALUES (1); RETURN 1; END $$
 DO $$ BEGIN CREATE TABLE e (); FOR i IN 1..2 LOOP PERFORM note(); END LOOP; PERFORM 1 + note(); PERFORM run('SELECT note()'); END $$
-DO $$ DECLARE n INT; BEGIN CREATE TABLE undone (); PERFORM note(); n := note(); END $$ -- refused
+DO $$ DECLARE n INT; BEGIN CREATE TABLE f (); PERFORM note(); n := note(); END $$
 TABLE c
-INSERT INTO c VALUES (run('CREATE TABLE undone ()')) -- refused
-SELECT run('INSERT INTO c VALUES (run(''CREATE TABLE undone ()''))') -- refused
+INSERT INTO c VALUES (run('CREATE TABLE g ()')), (run('CREATE TABLE g ()'))
+SELECT run('INSERT INTO c VALUES (run(''CREATE TABLE h ()''))')
+TABLE c
 CREATE TABLE undone AS SELECT run('CREATE TABLE undone2 ()') -- refused
 SELECT run('CREATE TEMP TABLE undone ()') -- refused
-CREATE FUNCTION drawn() RETURNS FLOAT LANGUAGE plpgsql AS $$ BEGIN CREATE TABLE undone (a FLOAT); INSERT INTO undone VALUES (random()); RETURN (TABLE undone); END $$
-SELECT drawn() -- refused
 CREATE FUNCTION zoned() RETURNS INT SET timezone = 'Asia/Tokyo' RETURN run('CREATE TABLE eastern ()')
 SELECT zoned()
 SELECT what FROM log ORDER BY id

@@ -29,6 +29,7 @@ TABLE log
 UPDATE sales SET amount = 1 WHERE id = 1
 TABLE log
 CREATE OR REPLACE TRIGGER summed AFTER DELETE ON sales EXECUTE FUNCTION sum_up('TRUNCATE log RESTART IDENTITY')
-DELETE FROM sales -- refused
+DELETE FROM sales
+TABLE log
 SELECT txstore_truncate('{log}', false) -- refused
 TABLE sales
