@@ -20,7 +20,7 @@ MAX_NAMED_OBJECTS = 5
 
 
 class DataTooOld(Exception):
-    """This version cannot open the node's data, and has not changed it."""
+    """This version cannot open the node's data, and has converted none of it. Opening a store may add an index."""
 
 
 def check_upgradable(record_types: Collection[type], shard_files: Iterable[Path]) -> None:
@@ -41,7 +41,7 @@ def check_upgradable(record_types: Collection[type], shard_files: Iterable[Path]
     if names:
         raise DataTooOld(
             f"its data has objects in a form from before txstore 0.4.0 ({', '.join(sorted(names)[:MAX_NAMED_OBJECTS])})"
-            ", and is unchanged. Make a backup with 0.4.0, and restore it into a new cluster of this version;"
+            ", and was not converted. Make a backup with 0.4.0, and restore it into a new cluster of this version;"
             " see docs/how-to/upgrading.md"
         )
 

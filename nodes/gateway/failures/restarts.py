@@ -1,7 +1,11 @@
 """Lists why a statement runs again: a *restart* (docs/architecture/sql.md#restarts).
 
 `with_restarts` is the loop. `StatementRun` decides on each restart, and changes what must change first
-(execution/executor.py). A failure that it cannot mend is the transaction's (dispatch/retries.py), or the client's.
+(execution/executor.py). Steps without a plan can only give way, or meet buffered entries (`LockingAccess.start_over`).
+
+Any other failure ends the run. It may still lead to a new one, but that is no restart: a transaction may be *retried*
+as a whole (dispatch/retries.py), and a session sends a statement anew once it has what that has stopped for
+(sessions/store/runner.py).
 
 *Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
 """

@@ -6,8 +6,8 @@ A *known statement* is a simple one whose text this node has seen before, and wh
 (nodes/gateway/execution/known_statements.py). It comes as a Query, or as the Bind, Execute and Sync with which drivers
 run a prepared statement. It becomes a portal that has its plan, and then runs as any other statement.
 
-A read that needs neither a transaction nor a worker is a `ReadRun` instead. That may *decline* to give an answer, and
-the handler then runs the statement in the general way.
+A read that needs neither a transaction nor PostgreSQL is a `ReadRun` instead. That may *decline* to give an answer,
+and the handler then runs the statement in the general way.
 
 *Invariant*: the messages of a `ReadRun` stay unread until it has its answer. So if it declines, the handler finds them.
 """

@@ -204,7 +204,7 @@ def test_a_backup_is_restored(tmp_path: Path, release: str, name: str) -> None:
 def test_a_form_from_before_0_4_0_is_refused_by_name_and_0_4_0_can_go_on(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
     unpack("0.4.0", cluster.data_dir(1), "obsolete.tar.xz")
-    assert "(goods_id_seq), and is unchanged. Make a backup with 0.4.0" in startup_error(cluster, 1)
+    assert "(goods_id_seq), and was not converted. Make a backup with 0.4.0" in startup_error(cluster, 1)
     assert can_read("0.4.0", cluster.data_dir(1) / "data")
     cluster.terminate()
 
