@@ -320,7 +320,8 @@ class ReadRouter:
             self._read_from_replicas(parts, closed, deadline, answered.resolve, answered.cancellers.append, user)
             if (replica_rows := await answered) is not None:
                 return min(closed.values()).ts, replica_rows
-            mode, txn = ReadMode.SNAPSHOT, b""
+            mode = ReadMode.SNAPSHOT
+            txn = b""
         request_id = self._next_request_id()
         done: Future[tuple[int, Rows, StoreError | None, int]] = Future()
 
