@@ -8,7 +8,7 @@ from nodes.gateway import gateway
 from nodes.runtime import revocations
 from tests.sim.simulation import Simulation
 from txstore.errors import Unavailable
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import Statement
 
 
 def test_a_saturated_gateway_admits_the_poll_for_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -17,8 +17,8 @@ def test_a_saturated_gateway_admits_the_poll_for_revocations(monkeypatch: pytest
         simulation.set_up()
         monkeypatch.setattr(gateway, "MAX_IN_FLIGHT", 0)
         admit = simulation.cluster.drivers()[0].gateway.admit
-        poll = Request([Statement(revocations.QUERY)])
-        admit(poll, 0)
-        for arguments in ((poll, 1), (poll,), (Request([Statement("SELECT 1")]), 0)):
+        poll = [Statement(revocations.QUERY)]
+        admit(poll, 1_000, 0)
+        for statements, user in ((poll, 1), (poll, None), ([Statement("SELECT 1")], 0)):
             with pytest.raises(Unavailable, match="too many requests"):
-                admit(*arguments)
+                admit(statements, 1_000, user)
