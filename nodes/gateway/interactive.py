@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
+from nodes.core.txn.gateway.attempt import Aborted, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import SessionState, TxnSession
 from nodes.core.txn.priorities import provisional_priority
 from nodes.gateway.authorization.ownership import ownership_error
@@ -38,7 +38,7 @@ from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.effects import has_last_writes
 from nodes.gateway.execution.executor import StatementRun
-from nodes.gateway.execution.multi_step import CANCELLED, last_steps
+from nodes.gateway.execution.multi_step import CANCELLED, commit_steps, refuse_if_outdated
 from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
@@ -81,7 +81,6 @@ from txstore.protocol.requests import (
     StatementContext,
     TimingKind,
     TxnState,
-    TxnStatus,
 )
 
 MAX_SAVEPOINTS = 100
@@ -442,48 +441,14 @@ class InteractiveTxn:
                 self._roll_back(error, GatewayCause.ROLLED_BACK)
 
     def _commit(self, deadline: int) -> None:
-        """Starts the attempt that commits: in one phase if the transaction has stayed on its anchor shard, and
-        otherwise through its commit group (docs/architecture/transactions.md#two-phase-commit).
-        """
-        attempts = self._registry.attempts
-        shards = last_steps(self.session)
-        if not shards:  # it has used no shard, so there is nothing to commit
+        session = self.session
+        if not session.shards:  # it has used no shard, so there is nothing to commit
+            session.end()
             self._end(Reply(self.id, TxnState.COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
-        at_anchor = self.session.may_commit_at_anchor and attempts.refuse_outdated(self.txn) is None
-        attempt = Attempt(
-            self.txn,
-            self.session.priority,
-            parts={shard: [] for shard in shards},
-            deadline=deadline,
-            sender=self._host,
-            validate=lambda rows, callback: callback(attempts.refuse_outdated(self.txn)),
-            callback=partial(self._on_anchor_answer, deadline) if at_anchor else self._on_outcome,
-            last=shards,
-            read_only=not self.session.may_have_written,
-            at_anchor=at_anchor,
-        )
-        attempt.has_all_votes = self.session.has_all_votes
-        attempts.begin(attempt)
-
-    def _on_anchor_answer(self, deadline: int, result: Committed | Aborted | Unknown | Unreachable) -> None:
-        """Takes the outcome of a one-phase commit, but confirms an abort with a fence.
-
-        A refusal may come from a deposed leader, while another copy of the last step commits.
-        """
-        if isinstance(result, Aborted):
-            self._registry.gateway.rpc.fence_at_anchor(self.txn, deadline, partial(self._on_anchor_fenced, result))
-        else:
-            self._on_outcome(result)
-
-    def _on_anchor_fenced(self, refused: Aborted, status: TxnStatus | StoreError) -> None:
-        """Ends the transaction with the status that the fence has found, which overrides the refusal."""
-        if isinstance(status, StoreError) or status.state not in (TxnState.COMMITTED, TxnState.ABORTED):
-            self._on_outcome(Unknown(f"{refused.refusal.shard} has refused the commit, but did not confirm that"))
-        elif status.state == TxnState.COMMITTED:
-            self._on_outcome(Committed(status.commit_ts, {}, status.commit_ts))
-        else:
-            self._on_outcome(refused)
+        gateway = self._registry.gateway
+        validate = partial(refuse_if_outdated, gateway.attempts, self.txn)
+        commit_steps(gateway, session, deadline, validate, self._on_outcome, read_only=not session.may_have_written)
 
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
         """Ends the transaction after its commit has ended, or after a shard has aborted it."""

@@ -393,7 +393,9 @@ class OneShotRequest:
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
-        record = self._begin(commit_group, shards)
+        is_anchored = single is None and self._idempotency_key is None and self.bound_statements[0].kind != PlanKind.DDL
+        anchor = gateway.statements.only_shard(self.bound_statements[0]) if is_anchored else 0
+        record = self._begin(commit_group, anchor, shards)
         txn = record.txn
         if single is not None:
             record.add_locks(single.parts)
@@ -451,11 +453,11 @@ class OneShotRequest:
         contexts = [statement.context for statement in self.request.statements if not statement.is_internal]
         return self._gateway.statements.authorizer.may_read(self.user, contexts[0] if contexts else None, table)
 
-    def _begin(self, commit_group: str, shards: list[str]) -> AttemptRecord:
+    def _begin(self, commit_group: str, anchor: int, shards: list[str]) -> AttemptRecord:
         """Generates the id of an attempt, tells it to the client, and returns the attempt's new trace record."""
         if self._cancelled is not None:
             raise self._cancelled
-        self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
+        self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user, anchor)
         self.id = ids.to_text(txn)
         self._results = None
         self._priority = self._priority or priorities.provisional_priority(txn)

@@ -158,6 +158,40 @@ def test_a_refusal_of_a_deposed_leader_does_not_hide_the_commit() -> None:
         assert (block.session.answers(), block.total()) == (["COMMIT"], 1)
 
 
+def phases_of_request(client: Client, sql: str, **options: object) -> int:
+    client.rounds(sql, **options)
+    id = client.response.id
+    client.rounds_of(partial(client.driver.gateway.rpc.txn_status, id, True, 5_000, user=0))
+    assert client.response.state == TxnState.COMMITTED
+    txn = ids.from_text(id)
+    return 1 if client.cluster.leader_of(ids.commit_group_of(txn)).machine.state.decision(txn) is None else 2
+
+
+def test_a_request_in_steps_takes_one_phase_unless_it_leaves_its_shard_or_has_a_key() -> None:
+    add = "UPDATE t SET n = n + length(md5('PostgreSQL')) WHERE id = {}".format
+    with lockstep(*SCHEMA) as cluster:
+        client = Client(cluster, 3)
+        assert phases_of_request(client, add(NEAR)) == 1
+        assert phases_of_request(client, add(f"{NEAR} OR id = {FAR}")) == 2
+        assert phases_of_request(client, add(NEAR), key="once") == 2
+        assert client.rows("SELECT sum(n) FROM t") == [[4 * 32]]
+
+
+def test_a_request_is_not_repeated_after_a_deposed_leader_has_refused_its_commit() -> None:
+    with lockstep(*SCHEMA) as cluster:
+        session = SimServer(cluster, 3).connect()
+        gateway = session.server.driver.gateway
+        cluster.dropped = (Finished,)
+        session.send(f"UPDATE t SET n = n + length(md5('PostgreSQL')) WHERE id = {NEAR}")
+        cluster.run_until(lambda: gateway.attempts.running)
+        (txn,) = gateway.attempts.running
+        cluster.run(10 * MS)
+        gateway.receive(1, Refused(txn, "s1", RefusalCause.ENDED, error=ErrorInfo("aborted", "it is gone", "40001")))
+        cluster.dropped = ()
+        assert session.answers() == ["UPDATE 1"]
+        assert Client(cluster, 1).rows("SELECT sum(n) FROM t") == [[32]]
+
+
 def test_a_block_whose_leader_has_died_did_not_happen() -> None:
     with open_block() as block:
         block.cluster.crash(2)

@@ -2,7 +2,8 @@
 
 A *step* is one round of messages to the shards, which keep its locks and writes. The caller passes the transaction's
 body as a coroutine function (`TxnBody`). `attempt_in_steps` runs it once, for a one-shot request. `run_internal_txn`
-runs it until it commits, for work of the gateway itself, such as filling an index.
+runs it until it commits, for work of the gateway itself, such as filling an index. A client's open transaction shares
+only `commit_steps` with them.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from nodes.core.txn import priorities
-from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Validator
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Unknown, Validator
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.gateway.dispatch.attempts import AttemptRegistry
@@ -23,16 +24,57 @@ from nodes.gateway.tasks import Future, Task
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.reads import FragmentsByShard
 from txstore.errors import StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.requests import TxnState, TxnStatus
 
 CANCELLED = "57014"  # query_canceled: the time is up, or nobody waits for the work any more
 TxnBody = Callable[[LockingAccess], Awaitable[None]]
 
 
-def last_steps(session: TxnSession) -> dict[str, FinalStep]:
-    """Ends the session, and returns the step with which an Attempt commits it on each shard."""
-    return {
-        shard: FinalStep(steps.step + 1, steps.base_step, steps.incarnation) for shard, steps in session.end().items()
-    }
+def commit_steps(
+    gateway: Services,
+    session: TxnSession,
+    deadline: int,
+    validate: Validator,
+    callback: Callable[[Any], None],
+    read_only: bool = False,
+) -> None:
+    """Ends the session, and begins the `Attempt` that commits it: in one phase if it has stayed on its anchor shard,
+    and otherwise through its commit group (docs/architecture/transactions.md#two-phase-commit).
+    """
+    txn = session.txn
+    shards = session.end()
+    last = {shard: FinalStep(steps.step + 1, steps.base_step, steps.incarnation) for shard, steps in shards.items()}
+    parts: FragmentsByShard = {shard: [] for shard in last}
+    at_anchor = session.may_commit_at_anchor and gateway.attempts.refuse_outdated(txn) is None
+    on_ended = partial(_on_anchor_answer, gateway, deadline, callback) if at_anchor else callback
+    attempt = Attempt(
+        txn, session.priority, parts, deadline, gateway.host, validate, on_ended, last, read_only, at_anchor=at_anchor
+    )
+    attempt.has_all_votes = session.has_all_votes
+    gateway.attempts.begin(attempt)
+
+
+def _on_anchor_answer(gateway: Services, deadline: int, callback: Callable[[Any], None], outcome: object) -> None:
+    """Passes on the outcome of a one-phase commit, but confirms an abort with a fence, whose status overrides it.
+
+    A refusal may come from a deposed leader, while another copy of the last step commits.
+    """
+    if not isinstance(outcome, Aborted):
+        callback(outcome)
+        return
+    txn = outcome.refusal.txn
+    anchor = ids.anchor_of(txn)
+
+    def on_fenced(status: TxnStatus | StoreError) -> None:
+        if isinstance(status, StoreError) or status.state not in (TxnState.COMMITTED, TxnState.ABORTED):
+            callback(Unknown(f"{anchor} has refused the commit, but did not confirm that"))
+        elif status.state == TxnState.COMMITTED:
+            callback(Committed(status.commit_ts, {anchor: []}, status.commit_ts))
+        else:
+            callback(outcome)
+
+    gateway.rpc.fence_at_anchor(txn, deadline, on_fenced)
 
 
 async def attempt_in_steps(
@@ -48,8 +90,8 @@ async def attempt_in_steps(
     """Runs `work` as the transaction `txn`, and commits it.
 
     Returns the outcome of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work` is an abort. Raises
-    StalePlan after rolling back. `validate` gets the shards' votes, and may still refuse the commit. `record` is the
-    trace, if there is one.
+    StalePlan after rolling back. `validate` gets the votes of two phases, and may still refuse the commit. `record` is
+    the trace, if there is one.
     """
     attempts = gateway.attempts
     # The steps end with None or with their failure. A shard that aborts the transaction ends them early.
@@ -84,10 +126,8 @@ async def attempt_in_steps(
         if isinstance(failure, StalePlan):
             raise failure
         return Aborted(failure)
-    last = last_steps(session)
     ended = Future[Any]()
-    parts: FragmentsByShard = {shard: [] for shard in last}
-    attempts.begin(Attempt(txn, session.priority, parts, deadline, gateway.host, validate, ended.resolve, last))
+    commit_steps(gateway, session, deadline, validate, ended.resolve)
     outcome = await ended
     del attempts.running[txn]
     return outcome
@@ -115,7 +155,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         if not priority or not priorities.has_timestamp(priority):
             priority = priorities.timestamp_priority(attempts.newest_ts, priority or txn)
         outcome = await attempt_in_steps(
-            gateway, txn, priority, commit_group, None, deadline, work, partial(_validate, attempts, txn)
+            gateway, txn, priority, commit_group, None, deadline, work, partial(refuse_if_outdated, attempts, txn)
         )
         if isinstance(outcome, Committed):
             return
@@ -131,5 +171,8 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
             raise attempts.failure(outcome, may_read=lambda table: False)[0]
 
 
-def _validate(attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]) -> None:
+def refuse_if_outdated(
+    attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]
+) -> None:
+    """Is the `Validator` of a transaction whose rows need no check."""
     callback(attempts.refuse_outdated(txn))

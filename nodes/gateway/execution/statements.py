@@ -256,14 +256,14 @@ class StatementProcessor:
         Returns 0 if there is none, or if the statement has no plan yet.
         """
         if isinstance(statement, PlannedStatement) and statement.bound is not None:
-            return self._only_shard(statement.bound)
+            return self.only_shard(statement.bound)
         statements = [replace(statement)]
         prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
         return (
-            self._only_shard(prepared.bound_statements[0]) if prepared is not None and prepared.bound_statements else 0
+            self.only_shard(prepared.bound_statements[0]) if prepared is not None and prepared.bound_statements else 0
         )
 
-    def _only_shard(self, bound: BoundStatement) -> int:
+    def only_shard(self, bound: BoundStatement) -> int:
         shards = self._host.shards
         if len(shards.live) == 1:
             return shards.live[0]
