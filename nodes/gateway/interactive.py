@@ -441,14 +441,9 @@ class InteractiveTxn:
                 self._roll_back(error, GatewayCause.ROLLED_BACK)
 
     def _commit(self, deadline: int) -> None:
-        session = self.session
-        if not session.shards:  # it has used no shard, so there is nothing to commit
-            session.end()
-            self._end(Reply(self.id, TxnState.COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
-            return
         gateway = self._registry.gateway
         validate = partial(refuse_if_outdated, gateway.attempts, self.txn)
-        commit_steps(gateway, session, deadline, validate, self._on_outcome, read_only=not session.may_have_written)
+        commit_steps(gateway, self.session, deadline, validate, self._on_outcome)
 
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
         """Ends the transaction after its commit has ended, or after a shard has aborted it."""

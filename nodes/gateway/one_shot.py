@@ -393,8 +393,8 @@ class OneShotRequest:
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
-        is_anchored = single is None and self._idempotency_key is None and self.bound_statements[0].kind != PlanKind.DDL
-        anchor = gateway.statements.only_shard(self.bound_statements[0]) if is_anchored else 0
+        needs_decision = self._idempotency_key is not None or self.bound_statements[0].kind == PlanKind.DDL
+        anchor = 0 if single is not None or needs_decision else gateway.statements.only_shard(self.bound_statements[0])
         record = self._begin(commit_group, anchor, shards)
         txn = record.txn
         if single is not None:
@@ -421,7 +421,7 @@ class OneShotRequest:
             body = partial(self._run_in_steps, run)
             try:
                 outcome = await attempt_in_steps(
-                    gateway, txn, self._priority, commit_group, record, deadline, body, self._on_votes
+                    gateway, txn, self._priority, commit_group, record, deadline, body, self._on_votes, needs_decision
                 )
             finally:
                 if self.locking is not None:  # a retry keeps the priority that the first step has got

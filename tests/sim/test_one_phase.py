@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
+from uuid import UUID
 
 import pytest
 
@@ -24,7 +25,7 @@ from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep
 from tests.sim.sql_sessions import SimServer
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
-from txstore.protocol.requests import TxnState
+from txstore.protocol.requests import Isolation, Request, Statement, TxnState
 
 pytestmark = pytest.mark.slow
 
@@ -158,23 +159,27 @@ def test_a_refusal_of_a_deposed_leader_does_not_hide_the_commit() -> None:
         assert (block.session.answers(), block.total()) == (["COMMIT"], 1)
 
 
-def phases_of_request(client: Client, sql: str, **options: object) -> int:
-    client.rounds(sql, **options)
-    id = client.response.id
-    client.rounds_of(partial(client.driver.gateway.rpc.txn_status, id, True, 5_000, user=0))
+def phases_of_request(client: Client, sql: str, key: str = "") -> int:
+    """Returns 0 if no group has logged the commit."""
+    request = Request([Statement(sql, isolation=Isolation.READ_COMMITTED)], key=key)
+    client.rounds_of(partial(client.driver.gateway.submit, request, 0, False, b"", lambda id: None))
+    reply = client.response
+    client.rounds_of(partial(client.driver.gateway.rpc.txn_status, reply.id, True, 5_000, user=0))
     assert client.response.state == TxnState.COMMITTED
-    txn = ids.from_text(id)
-    return 1 if client.cluster.leader_of(ids.commit_group_of(txn)).machine.state.decision(txn) is None else 2
+    txn = ids.from_text(reply.id)
+    is_decided = client.cluster.leader_of(ids.commit_group_of(txn)).machine.state.decision(txn) is not None
+    return 2 if is_decided else int(reply.commit_ts > 0)
 
 
-def test_a_request_in_steps_takes_one_phase_unless_it_leaves_its_shard_or_has_a_key() -> None:
-    add = "UPDATE t SET n = n + length(md5('PostgreSQL')) WHERE id = {}".format
+def test_a_request_in_steps_takes_only_the_phases_that_its_writes_and_its_key_need() -> None:
+    add = "UPDATE t SET n = n + length(md5('PostgreSQL')) WHERE {}".format
     with lockstep(*SCHEMA) as cluster:
         client = Client(cluster, 3)
-        assert phases_of_request(client, add(NEAR)) == 1
-        assert phases_of_request(client, add(f"{NEAR} OR id = {FAR}")) == 2
-        assert phases_of_request(client, add(NEAR), key="once") == 2
-        assert client.rows("SELECT sum(n) FROM t") == [[4 * 32]]
+        conditions = ["n < 0", f"id = {NEAR}", f"id = {NEAR} OR id = {FAR}"]
+        assert [phases_of_request(client, add(condition)) for condition in conditions] == [0, 1, 2]
+        keyed = [(add(condition), str(UUID(int=number))) for number, condition in enumerate(conditions, 1)]
+        assert [phases_of_request(client, sql, key) for sql, key in keyed] == [2, 2, 2]
+        assert client.rows("SELECT sum(n) FROM t") == [[6 * 32]]
 
 
 def test_a_request_is_not_repeated_after_a_deposed_leader_has_refused_its_commit() -> None:
