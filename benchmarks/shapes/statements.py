@@ -122,6 +122,23 @@ READS = [
         SELECT o.id FROM orders o WHERE o.show_id = :show AND (o.id IN (SELECT u.id FROM orders u WHERE
         upper(u.email::text) LIKE upper(:pattern)) OR o.id IN (SELECT u.order_id FROM lines u WHERE
         upper(u.guest::text) LIKE upper(:pattern))) ORDER BY o.placed DESC LIMIT 25"""),
+    Shape("health check", "SELECT 1"),
+    Shape("exists() by an index", "SELECT 1 AS a FROM orders WHERE show_id = :show AND state = 'n' LIMIT 1"),
+    Shape("latest() of a large table", "SELECT * FROM logs ORDER BY at DESC, id DESC LIMIT 1"),
+    Shape("OR of two keys", "SELECT * FROM customers WHERE id = :customer OR email = :email"),
+    Shape("regular expression, no index", "SELECT id FROM customers WHERE name ~* :name ORDER BY id LIMIT 10"),
+    Shape("distinct() over a join, first page", """
+        SELECT DISTINCT o.id, o.code FROM orders o JOIN lines l ON l.order_id = o.id WHERE l.item_id = :item
+        ORDER BY o.id LIMIT 20"""),
+    Shape("parents without children, first page", """
+        SELECT o.id FROM orders o LEFT JOIN payments y ON y.order_id = o.id WHERE y.id IS NULL ORDER BY o.id
+        LIMIT 20"""),
+    Shape("counts with FILTER", """
+        SELECT count(*) FILTER (WHERE state = 'n'), count(*) FILTER (WHERE state = 'p') FROM orders
+        WHERE show_id = :show"""),
+    Shape("Django's list of tables", """
+        SELECT c.relname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
+        WHERE c.relkind = 'v' AND n.nspname = 'public' AND pg_catalog.pg_table_is_visible(c.oid) ORDER BY 1"""),
     Shape("full-text search with GIN", """
         SELECT p.id, ts_rank(p.words, to_tsquery('simple', :prefix)) FROM products p WHERE p.words @@
         to_tsquery('simple', :prefix) ORDER BY 2 DESC, 1 LIMIT 21"""),
@@ -161,6 +178,12 @@ WRITES = [
     Shape("UPDATE, table with GIN", """
         UPDATE products SET words = to_tsvector('simple', 'thing ' || :word || ' ' || :text) WHERE id = :product"""),
     Shape("UPDATE whose trigger writes", "UPDATE stock SET units = units - :count WHERE product_id = :product"),
+    Shape("UPDATE from a join", """
+        UPDATE lines l SET guest = o.code FROM orders o WHERE o.id = l.order_id AND o.id = :order"""),
+    Shape("UPDATE that finds no row", "UPDATE lines SET void = true WHERE order_id = :new"),
+    Shape("MERGE of a counter", """
+        MERGE INTO counters c USING (SELECT :word::text AS name) s ON c.name = s.name WHEN MATCHED THEN UPDATE SET
+        hits = hits + 1 WHEN NOT MATCHED THEN INSERT VALUES (s.name, 1)"""),
     Shape("bulk UPDATE of 20 rows, CASE", f"""
         UPDATE offers SET price = (CASE {repeated("WHEN id = :product_# THEN :price_#", 20, " ")} ELSE NULL
         END)::numeric(12, 2) WHERE id IN ({repeated(":product_#", 20)})"""),
@@ -201,6 +224,9 @@ TRANSACTIONS = [
         SELECT sum(quantity) FROM cart_items WHERE cart_id = :new;
         UPDATE stock SET units = units - 1 WHERE product_id IN ({repeated(":product_#", 3)}) AND units > 0;
         INSERT INTO payments VALUES (:new, :order, 'new', :price); COMMIT"""),
+    Shape("transaction: FOR UPDATE of a join", """
+        BEGIN; SELECT l.id, o.code FROM lines l JOIN orders o ON o.id = l.order_id WHERE o.id = :order ORDER BY l.id
+        FOR UPDATE; COMMIT"""),
     Shape("transaction: advisory locks", """
         BEGIN; SET LOCAL lock_timeout = '3s'; SELECT pg_advisory_xact_lock_shared(:show::bigint)::text,
         pg_advisory_xact_lock(:new::bigint)::text; COMMIT""", needs_session=True),
