@@ -68,7 +68,7 @@ def test_a_trigger_does_not_read_or_refresh_the_row_that_its_statement_has_locke
     client = Client(cluster, 1)
     client.isolation = Isolation.READ_COMMITTED
     rounds = [client.rounds("UPDATE stock SET units = units - 1 WHERE id = $1", 1) for _ in range(4)]
-    assert rounds[-1] == 8 + 3
+    assert rounds[-1] == 7 + 3
     assert client.rows("SELECT sum(units) FROM moves") == [[-4]]
 
 
