@@ -12,6 +12,7 @@ from django_celery_beat.models import PeriodicTask
 
 from tests.releases import RELEASES, unpack
 from tests.support.lint import ROOT
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 from txstore.config.data_dir import DataDir
 from txstore.protocol.namespaces import BUILT_IN, UNKNOWN_NAMESPACE
@@ -93,8 +94,8 @@ def test_the_audit_log_and_the_alerts_of_0_4_0_stay_and_are_to_be_shared(data_di
     ("command", "app", "missing"),
     [
         ("prepare", "monitoring", "0017_postgres_builds"),
-        ("prepare", "txstore", "0008_roles"),
-        ("migrate", "monitoring", "0017_postgres_builds"),
+        long("prepare", "txstore", "0008_roles"),
+        long("migrate", "monitoring", "0017_postgres_builds"),
     ],
 )
 def test_an_older_database_is_refused_and_stays_unchanged(

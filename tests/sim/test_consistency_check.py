@@ -68,6 +68,7 @@ def test_a_replica_that_differs_from_the_majority_gets_a_new_store(is_leader: bo
         simulation.cluster.close()
 
 
+@pytest.mark.long
 def test_two_stores_that_cannot_be_written_do_not_outvote_the_complete_one() -> None:
     simulation = Simulation(11, "calm")
     try:

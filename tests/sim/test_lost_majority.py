@@ -299,6 +299,7 @@ def _lagging(constants: Constants, later: tuple[str, ...]) -> tuple[Simulation, 
     return simulation, Recovered([copy])
 
 
+@pytest.mark.long
 def test_later_schema_changes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", 0)
     monkeypatch.setattr(spilling, "SPILL_ROWS", 0)

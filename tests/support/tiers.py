@@ -25,7 +25,7 @@ FOLDERS_OF_WORKERS = (
     (
         "tests/e2e/sql/",
         "tests/e2e/admin/",
-        "tests/e2e/hosts/",
+        "tests/e2e/deployment/",
         "tests/e2e/transactions/",
         "tests/monitoring/",
     ),
@@ -33,7 +33,7 @@ FOLDERS_OF_WORKERS = (
         "tests/nodes/sql/",
         "tests/e2e/data/",
         "tests/e2e/databases/",
-        "tests/e2e/deployment/",
+        "tests/e2e/hosts/",
         "tests/e2e/monitoring/",
         "tests/e2e/rest/",
     ),

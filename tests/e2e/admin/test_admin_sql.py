@@ -21,7 +21,7 @@ TABLE = """CREATE TABLE shop_model{0} (id BIGINT PRIMARY KEY, title{0} VARCHAR(8
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
     with serve_sql(tmp_path_factory.mktemp("sql"), restart_s=None) as started:
         with started.connect() as connection:
-            for first in range(0, 200, 20):
+            for first in range(0, 120, 20):
                 connection.execute("".join(map(TABLE.format, range(first, first + 20))))
             connection.execute("INSERT INTO shop_model0 SELECT n, md5(n::text) FROM generate_series(1, 3000) n")
         yield started

@@ -33,6 +33,7 @@ def hosts(cluster: LocalCluster, tmp_path: Path) -> Iterator[list[WebServer]]:
     second.stop()
 
 
+@pytest.mark.long
 def test_a_form_acts_once_on_all_hosts_and_may_be_sent_again_after_a_refusal(
     cluster: LocalCluster, hosts: list[WebServer]
 ) -> None:

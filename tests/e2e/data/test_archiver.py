@@ -119,6 +119,7 @@ def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
         restore_from(client, archive, Target(timeline.inventory().end))
 
 
+@pytest.mark.long
 def test_a_lost_file_is_no_longer_offered_and_a_new_full_backup_follows(
     client: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

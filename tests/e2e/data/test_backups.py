@@ -463,6 +463,7 @@ def test_an_older_cluster_does_not_stand_in_for_one_without_a_full_backup(source
         restore_from(source, archive)
 
 
+@pytest.mark.long
 def test_a_failed_restore_does_not_make_a_new_cluster_a_rival_of_the_old_one(
     source: Cluster, target: Cluster, archive: Archive
 ) -> None:
@@ -522,6 +523,7 @@ def test_a_full_archive_loses_only_what_has_expired(
         assert archive.timelines()[0].full_backups() == kept
 
 
+@pytest.mark.long
 def test_the_rows_that_a_table_got_while_it_was_hidden_are_in_later_backups(source: Cluster, archive: Archive) -> None:
     def back_up_once(step: str, rows: int) -> None:
         if step == "publishing":
@@ -595,6 +597,7 @@ def test_more_definitions_than_a_user_may_change_at_once_are_restored(source: Cl
         run(source, f"DROP VIEW v{number}")
 
 
+@pytest.mark.long
 def test_a_restored_table_that_differs_is_reported_and_not_published(
     source: Cluster, archive: Archive, command, monkeypatch: pytest.MonkeyPatch
 ) -> None:

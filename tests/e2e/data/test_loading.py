@@ -203,6 +203,7 @@ def test_a_value_is_read_as_its_declared_type_reads_it(client: Cluster) -> None:
         client.load(name, [{"c7": {"lost": 1}}])
 
 
+@pytest.mark.long
 def test_the_same_file_in_many_spellings_loads_equal_rows(client: Cluster) -> None:
     columns = ", ".join(f"{name} {type}" for name, type in PEOPLE_TYPES.items())
     name = table(client, f"({columns}, PRIMARY KEY (id))")
@@ -324,6 +325,7 @@ def test_the_search_path_replaces_nothing_that_a_copy_calls(client: Cluster) -> 
     client.execute("DROP DATABASE shadowed")
 
 
+@pytest.mark.long
 def test_a_load_and_rest_use_the_settings_of_their_database(client: Cluster, api: ApiClient) -> None:
     client.execute("CREATE DATABASE german")
     german = client.in_database("german")
@@ -423,7 +425,7 @@ def test_a_formatted_cell_in_csv_is_refused_with_a_remedy_that_works(client: Clu
     assert client.query(f"SELECT paid, total::text FROM {name}")[:] == [[True, "1234.5"]]
 
 
-@pytest.mark.parametrize("batch_rows", [7, 30, 45, 1_000])
+@pytest.mark.parametrize("batch_rows", [long(7), long(30), 45, long(1_000)])
 def test_a_load_continues_with_batches_of_another_size_but_not_with_other_rows(
     client: Cluster, batch_rows: int
 ) -> None:
@@ -611,11 +613,13 @@ def test_a_stopped_command_continues_only_with_its_options_and_while_its_key_is_
     assert texts(client, name) == ["(1)", "(2)", "(3)", "(4)"]
 
 
+@pytest.mark.long
 def test_the_command_says_that_a_file_has_no_rows(client: Cluster, web: WebServer, tmp_path: Path) -> None:
     (file := tmp_path / "empty.csv").touch()
     assert "The file has no rows." in web.manage("load", "every_type", str(file))
 
 
+@pytest.mark.long
 def test_a_repeated_command_counts_only_the_rows_that_it_adds(client: Cluster, web: WebServer, tmp_path: Path) -> None:
     name = table(client, "(id INT PRIMARY KEY)")
     key = uuid4()

@@ -116,6 +116,7 @@ def test_an_archive_without_a_key_needs_consent_and_stays_readable(client, locat
     assert client.query("TABLE copy")[:] == [[7]]
 
 
+@pytest.mark.long
 def test_a_plain_archive_gets_a_key_and_its_plain_files_serve_only_the_earlier_times(client, location, command, caplog):
     def restored(ts=0):
         client.execute("DROP TABLE IF EXISTS copy")
@@ -166,6 +167,7 @@ def test_a_plain_archive_gets_a_key_and_its_plain_files_serve_only_the_earlier_t
     assert kinds_of_files(location) == {envelope.ENCRYPTED}
 
 
+@pytest.mark.long
 def test_a_key_accepts_no_plain_archive_that_appears_later(client, location, command):
     command("backup", location)
     (timeline,) = configured.open_for_reading(location).timelines()

@@ -117,6 +117,7 @@ def test_the_command_shows_asks_undoes_once_and_logs(
     assert (log.count(f"undo {wrong}") >= 2, "undid 12 rows" in log, "already undone" in log) == (True, True, True)
 
 
+@pytest.mark.long
 def test_the_button_previews_and_skips_a_conflict(ledger: Cluster, web: WebServer) -> None:
     def press(page: str, action: str, **fields: str) -> tuple[str, str]:
         """Returns the address of the job's page, and its content when the job has ended."""
@@ -199,6 +200,7 @@ def test_conflicts_are_judged_again_under_locks_and_two_operators_undo_once(ledg
             others[0].result()
 
 
+@pytest.mark.long
 def test_it_works_across_a_split_and_changed_columns_and_from_the_archive(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "node", nodes=1, shards=2, replicas=1) as node, node.client() as client:
         commit(client, *LEDGER)
@@ -310,7 +312,7 @@ REPLACEMENTS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("case", sampled(REPLACEMENTS, 6))
+@pytest.mark.parametrize("case", sampled(REPLACEMENTS, 12))
 def test_no_row_goes_to_another_that_has_taken_a_key(empty: Cluster, tmp_path: Path, case: str) -> None:
     mistake, later, expected = REPLACEMENTS[case]
     commit(empty, *PEOPLE)
@@ -338,6 +340,7 @@ def test_no_row_goes_to_another_that_has_taken_a_key(empty: Cluster, tmp_path: P
         assert rows_of(empty, "by_id") == ["(1,1)", "(2,2)"]
 
 
+@pytest.mark.long
 def test_an_update_in_an_old_archive_counts_as_a_reinsert_unless_the_operator_knows_better(
     empty: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -360,6 +363,7 @@ def test_an_update_in_an_old_archive_counts_as_a_reinsert_unless_the_operator_kn
             assert pending.apply(False, "tester").rows == 4
 
 
+@pytest.mark.long
 def test_a_parent_that_is_replaced_after_the_preview_stops_the_undo(empty: Cluster) -> None:
     commit(empty, *PEOPLE)
     with open_undo(empty, None, commit(empty, *EMPTYING)) as pending:
@@ -381,6 +385,7 @@ def test_an_operator_needs_connect_on_the_database(ledger: Cluster) -> None:
             assert pending.report is None
 
 
+@pytest.mark.long
 def test_it_works_across_columns_whose_addition_has_copied_the_table(empty: Cluster) -> None:
     commit(empty, "CREATE TABLE t (id int PRIMARY KEY, gone int, n int)")
     commit(empty, "INSERT INTO t VALUES (1, 0, 1), (2, 0, 2), (3, 0, 0)")
@@ -483,6 +488,7 @@ def test_an_overload_does_not_replace_the_built_in_function_of_a_constraint(empt
     assert not conflicts_of(empty, wrong)
 
 
+@pytest.mark.long
 def test_an_orphan_under_a_key_that_is_not_valid_gets_its_unique_value_back(empty: Cluster) -> None:
     commit(empty, "CREATE TABLE u (id int PRIMARY KEY)", "CREATE TABLE t (id int PRIMARY KEY, n int UNIQUE, u int)")
     commit(empty, "INSERT INTO t VALUES (1, 1, 5), (2, 2, 5)")
@@ -832,11 +838,12 @@ def model_undo(commits: list[Commit], number: int, present: State, width: int) -
         undone -= blamed
 
 
+@pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize("rounds", [5, pytest.param(60, marks=pytest.mark.long)])
 def test_random_histories_agree_with_a_model(
-    ledger: Cluster, seed: int, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ledger: Cluster, seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    rounds = 60
     rng = random.Random(seed)
     monkeypatch.setattr(worksheet, "BATCH_ROWS", 3)  # so the rows of a constraint are in different statements
     archive = Archive(str(tmp_path / "archive"))

@@ -22,14 +22,9 @@ ESSENTIAL = (
     atomic_cases.an_exception_undoes_all,
     atomic_cases.an_inner_block_undoes_only_its_own_changes,
     atomic_cases.a_deadlock_between_databases_ends,
-    atomic_cases.a_snapshot_only_reads,
     atomic_effects.a_lock_lasts_until_the_other_database_has_committed,
     atomic_effects.a_notification_is_sent_only_after_the_commit,
-    atomic_copies.a_copy_does_not_delete_the_decision_of_its_original,
     atomic_locks.a_lock_in_the_store_guards_a_database,
-    atomic_locks.two_databases_guard_each_other,
-    atomic_locks.each_way_to_a_connection_passes_a_lock_on,
-    atomic_locks.a_named_lock_guards_a_database,
     atomic_locks.a_lock_outside_the_block_outlasts_a_killed_holder,
 )
 

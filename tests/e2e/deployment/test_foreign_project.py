@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.foreign_project import run_in_project
 
 PROGRAM = """
@@ -45,5 +47,6 @@ subscription.run(deliver)
 """
 
 
+@pytest.mark.long
 def test_the_backend_the_client_atomic_mapreduce_and_feeds_work(tmp_path: Path) -> None:
     assert run_in_project(tmp_path, PROGRAM) == ["[(0, 2), (1, 4)]", "[1, 2, 3]"]

@@ -19,7 +19,6 @@ from monitoring.server.launcher.up import is_free
 from tests.support.cluster import ROOT
 from tests.support.processes import is_alive
 from tests.support.rest import ApiClient
-from tests.support.tiers import long
 from tests.support.up import Up, node_pid, ports, processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.config.data_dir import DataDir
@@ -72,7 +71,8 @@ if {argument!r} in sys.orig_argv:
     return str(folder)
 
 
-@pytest.mark.parametrize("argument", ["serve", long("txstore.server.pgwire"), long("beat")])
+@pytest.mark.long
+@pytest.mark.parametrize("argument", ["serve", "txstore.server.pgwire", "beat"])
 def test_if_a_program_cannot_start_up_prints_the_reason_and_ends(start, tmp_path, argument):
     up = start(PYTHONPATH=breaking(tmp_path, argument))
     assert up.process.wait(TIMEOUT_S) == 1

@@ -29,6 +29,7 @@ from tests.support.external_databases import add, send
 from tests.support.logs import log_errors
 from tests.support.other_host import Shell
 from tests.support.rest import ApiClient
+from tests.support.tiers import long
 from tests.support.transfers import whole_transfers
 from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -177,7 +178,12 @@ def test_a_cluster_that_was_killed_under_load_opens_in_place_and_cannot_go_back(
 
 
 @pytest.mark.parametrize(
-    ("release", "name"), [*((release, "cluster.tar.xz") for release in RELEASES), ("0.4.0", "obsolete.tar.xz")]
+    ("release", "name"),
+    [
+        *(long(release, "cluster.tar.xz") for release in RELEASES[:-1]),
+        (RELEASES[-1], "cluster.tar.xz"),
+        long("0.4.0", "obsolete.tar.xz"),
+    ],
 )
 def test_a_backup_is_restored(tmp_path: Path, release: str, name: str) -> None:
     unpack(release, tmp_path, name)

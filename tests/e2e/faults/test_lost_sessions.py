@@ -35,6 +35,7 @@ def begin_insert(session: psycopg.Connection[Any], name: str) -> tuple[str, int]
     return txn, ids.node_of(ids.from_text(txn))
 
 
+@pytest.mark.long
 def test_a_session_goes_on_while_its_link_gets_a_new_certificate(server: SqlServer) -> None:
     def connections_to(node: int) -> set[Any]:
         found = psutil.Process(server.process.pid).net_connections()

@@ -92,6 +92,7 @@ def test_all_sessions_end_and_free_their_locks(server, remote, connection, user,
         bystander.execute("SELECT pg_advisory_xact_lock(7)")
 
 
+@pytest.mark.long
 def test_an_idle_session_ends_with_the_last_right_of_its_user(server, remote, user):
     server.shell(f"User.objects.get(username='{user}').user_permissions.clear()")
     with closing(remote.connect(user, password=OLD)) as idle, server.connect() as admin:
@@ -136,6 +137,7 @@ def test_a_log_in_that_has_waited_with_its_proof_needs_the_present_password(serv
         assert (b"28P01" in answer()) == is_changed
 
 
+@pytest.mark.long
 def test_a_database_is_dropped_only_with_the_sessions_of_all_servers(remote, connection):
     connection.execute("CREATE DATABASE used")
     with closing(remote.connect(dbname="used")) as application:

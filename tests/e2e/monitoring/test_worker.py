@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.support.cluster import LocalCluster
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
 
 @pytest.mark.parametrize(
-    ("module", "obstacle"), [("slow_task", "tests.never_ends"), ("slow_shutdown", "Celery's shutdown")]
+    ("module", "obstacle"), [("slow_task", "tests.never_ends"), long("slow_shutdown", "Celery's shutdown")]
 )
 def test_nothing_keeps_the_worker_from_stopping(local_cluster: LocalCluster, module: str, obstacle: str) -> None:
     server = WebServer(local_cluster)

@@ -119,6 +119,7 @@ def falsify(move: Move, sql: str) -> None:
 # -- keys
 
 
+@pytest.mark.long
 def test_only_an_index_that_tells_all_rows_apart_is_a_key(move: Move) -> None:
     move.source.execute("""
         CREATE EXTENSION btree_gist;

@@ -66,6 +66,7 @@ def move(tmp_path: Path, cluster: LocalCluster, admin: Connection) -> Iterator[M
 # -- the mover stops
 
 
+@pytest.mark.long
 def test_a_schema_change_stops_the_mover_until_it_is_undone(move: Move) -> None:
     mover = move.follow()
     move.source.execute("ALTER TABLE notes ADD COLUMN extra int")
@@ -78,6 +79,7 @@ def test_a_schema_change_stops_the_mover_until_it_is_undone(move: Move) -> None:
     eventually(move.are_sides_equal, move.start_mover().output)
 
 
+@pytest.mark.long
 def test_verify_does_not_skip_a_commit_that_the_store_refuses(move: Move, cluster: LocalCluster) -> None:
     stop(move.follow())
     move.operator.submit(Request([mover_statement(move.database, "DELETE FROM notes WHERE id = 1")], TIMEOUT_MS))

@@ -246,7 +246,7 @@ def moved(tmp_path_factory: pytest.TempPathFactory, sql_server: SqlServer, admin
 
 
 @pytest.mark.parametrize(
-    "case", [*list(CASES)[:5], *(pytest.param(c, marks=pytest.mark.long) for c in list(CASES)[5:])]
+    "case", [*list(CASES)[:2], *(pytest.param(c, marks=pytest.mark.long) for c in list(CASES)[2:])]
 )
 def test_a_migration_leaves_both_sides_equal(moved: Moved, case: str) -> None:
     with moved.own_schema():
@@ -362,7 +362,8 @@ def test_a_killed_mover_leaves_no_half_migration_and_the_next_one_applies_it_onc
         moved.assert_equal()
 
 
-@pytest.mark.parametrize("is_late", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("is_late", [False, True])
 def test_a_statement_that_fails_at_the_source_is_named_and_goes_on_once_mended(moved: Moved, is_late: bool) -> None:
     def has_expired() -> bool:
         moved.store.execute("INSERT INTO visit VALUES ('waiting')")
@@ -402,6 +403,7 @@ def test_routine_jobs_go_on_after_the_cutover(moved: Moved) -> None:
         moved.assert_equal()
 
 
+@pytest.mark.long
 def test_routine_jobs_at_the_source_are_no_change_of_its_schema(admin: Connection) -> None:
     with psycopg.connect(admin.info.dsn, autocommit=True) as job, Source(admin.info.dsn).connect() as conn:
         for sql in [TABLES_OF_CASE, VIEW, *JOBS]:

@@ -1,4 +1,4 @@
-"""The copy outlasts the failure of nodes. It keeps what it has copied, and stores each row once."""
+"""A move outlasts the failure of nodes, of its source and of its mover, and stores each row once."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import psycopg
 import pytest
 
 from monitoring.server.moving.record import Phase
-from tests.e2e.moving.moves import Move, stop
+from tests.e2e.moving.moves import ADD_NOTE, Move, stop
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
-from tests.support.postgres import server
+from tests.support.postgres import PostgresServer
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 
@@ -31,14 +31,50 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def move(tmp_path: Path, cluster: LocalCluster) -> Iterator[Move]:
-    with (
-        server("wal_level=logical", "fsync=off") as address,
-        psycopg.connect(address, autocommit=True) as admin,
-        cluster.operator() as operator,
-        closing(Move(tmp_path, cluster, operator, admin)) as prepared,
-    ):
+def source() -> Iterator[PostgresServer]:
+    started = PostgresServer("wal_level=logical", "fsync=off")
+    try:
+        started.start()
+        yield started
+    finally:
+        started.end()
+
+
+@pytest.fixture
+def move(tmp_path: Path, cluster: LocalCluster, source: PostgresServer) -> Iterator[Move]:
+    admin = psycopg.connect(source.address, autocommit=True)
+    with cluster.operator() as operator, closing(Move(tmp_path, cluster, operator, admin)) as prepared:
         yield prepared
+    prepared.admin.close()
+
+
+def test_each_change_arrives_once_while_the_mover_a_node_and_the_source_are_killed(
+    move: Move, cluster: LocalCluster, source: PostgresServer
+) -> None:
+    mover = move.follow()
+    move.source.execute(ADD_NOTE)
+    mover.kill()
+    move.source.execute(ADD_NOTE)
+    mover = move.follow()
+    leader = cluster.leader_of("s1")
+    move.source.execute(ADD_NOTE)
+    cluster.kill(leader)
+    move.source.execute(ADD_NOTE)
+    eventually(move.are_sides_equal, mover.output)
+    cluster.start(leader)
+
+    move.run("cutover", "--yes")
+    move.store.execute(ADD_NOTE)
+    source.kill()
+    move.store.execute(ADD_NOTE)
+    source.start()
+    move.admin.close()
+    move.source.close()
+    move.admin = psycopg.connect(source.address, autocommit=True)
+    move.source = move.connect()
+    eventually(move.are_sides_equal, mover.output)
+    assert move.at_source("SELECT count(*) FROM notes") == [(8,)]
+    assert move.writable_sides() == {"store"}
 
 
 @pytest.mark.long

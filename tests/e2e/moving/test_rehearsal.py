@@ -17,6 +17,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.long
 def test_a_shop_moves_in_and_back_while_the_mover_a_node_and_the_source_are_killed(directory: Path) -> None:
     rehearse(directory, Options(postgres=18, megabytes=1, kills=Kills.FEW))
 

@@ -158,6 +158,7 @@ def test_the_remedies_give_a_role_all_the_rights_that_it_needs(source_server: st
         assert catalog_obstacles(conn) == []
 
 
+@pytest.mark.long
 def test_the_copy_has_the_whole_schema_and_lets_nobody_in(server: SqlServer, shop: str) -> None:
     notes = evaluate(server, f"copied({shop!r}, 'shop')")
 

@@ -123,11 +123,12 @@ def differences(move: Move, server: SqlServer) -> Any:
     return json.loads(server.web.manage("shell", "--verbosity", "0", "-c", code))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "locale"),
     [
         ("LOCALE_PROVIDER icu ICU_LOCALE 'de' ICU_RULES '&b < w'", "C.UTF-8"),
-        pytest.param("LOCALE 'C.UTF-8'", "C", marks=pytest.mark.long),
+        ("LOCALE 'C.UTF-8'", "C"),
         pytest.param("LOCALE 'de_DE.UTF-8'", "de_DE.UTF-8", marks=[pytest.mark.long, needs_german]),
         pytest.param(
             "LOCALE 'de_DE.ISO-8859-1' ENCODING LATIN1", "de_DE.ISO-8859-1", marks=[pytest.mark.long, needs_german]
@@ -172,6 +173,7 @@ def test_the_defaults_of_a_role_of_the_store_do_not_come_first(
         store.execute("ALTER ROLE app RESET ALL")
 
 
+@pytest.mark.long
 def test_start_refuses_what_the_store_cannot_match(tmp_path: Path, server: SqlServer, admin: Connection) -> None:
     with shop(tmp_path, server, admin) as move:
         move.source.execute(f"""
@@ -314,6 +316,7 @@ def test_a_backup_has_the_defaults_of_a_role_in_a_database(tmp_path: Path, serve
         assert store.execute("SHOW search_path").fetchall() == [('"it\'s", public',)]
 
 
+@pytest.mark.long
 def test_a_users_search_configuration_can_be_the_default(server: SqlServer) -> None:
     with server.connect() as store:
         store.execute("CREATE DATABASE library")

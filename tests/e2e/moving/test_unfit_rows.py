@@ -75,6 +75,7 @@ def await_equal(move: Move, mover: Command, *tables: str) -> None:
     eventually(lambda: all(map(are_equal, tables)), mover.output)
 
 
+@pytest.mark.long
 def test_unfit_rows_of_the_copy_and_of_the_stream_are_named_and_arrive_once_they_are_corrected(move: Move) -> None:
     move.source.execute(f"""CREATE TABLE invoices (id int PRIMARY KEY, due date, body text, secret text);
         CREATE TABLE visits (day date, page text);

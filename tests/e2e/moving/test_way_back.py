@@ -238,6 +238,7 @@ def test_a_truncate_comes_back_without_waiting_for_readers(twins: Twins) -> None
     assert max(drawn) <= busy.last_value <= max(drawn) + 48
 
 
+@pytest.mark.long
 def test_what_does_not_fit_stops_the_way_back_and_changes_nothing(
     twins: Twins, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -280,6 +281,7 @@ def test_what_does_not_fit_stops_the_way_back_and_changes_nothing(
     twins.assert_equal()
 
 
+@pytest.mark.long
 def test_verify_names_the_falsified_rows_and_a_replacement_repairs_them(twins: Twins) -> None:
     twins.create(NOTES)
     assert twins.compare().is_equal

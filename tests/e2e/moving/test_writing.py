@@ -224,7 +224,8 @@ def change_randomly(copy: Copy, rng: random.Random, count: int) -> None:
             continue
 
 
-@pytest.mark.parametrize(("seed", "rounds"), [(1, 4), long(2, 40), long(3, 40)])
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "rounds"), [(1, 4), (2, 40), (3, 40)])
 def test_random_changes_leave_the_rows_and_index_entries_that_postgresql_has(copy, seed, rounds):
     rng = random.Random(seed)
     copy.source.execute("SELECT setseed(%s)", [1 / seed])
@@ -297,7 +298,8 @@ def insert(copy: Copy, table: str, texts: list[str]) -> None:
         copy.source.execute(f"INSERT INTO {table} VALUES (%s)", [text])
 
 
-@pytest.mark.parametrize("types", [COMMON_TYPES, long([name for name in VALUES if name not in COMMON_TYPES])])
+@pytest.mark.long
+@pytest.mark.parametrize("types", [COMMON_TYPES, [name for name in VALUES if name not in COMMON_TYPES]])
 def test_a_value_is_found_again_as_a_key_and_in_a_table_without_one(copy, types):
     tables = [f"CREATE TABLE keyed{at} (v {type} PRIMARY KEY);\nCREATE TABLE plain{at} (v {type})" for at, type in
               enumerate(types)]  # fmt: skip
@@ -470,7 +472,8 @@ def test_a_mover_that_was_replaced_writes_nothing(copy):
 # -- sizes
 
 
-@pytest.mark.parametrize("count", [6_000, long(60_000)])
+@pytest.mark.long
+@pytest.mark.parametrize("count", [6_000, 60_000])
 def test_many_rows_are_loaded_changed_and_removed(copy, count):
     copy.define("CREATE TABLE t (k int PRIMARY KEY, u int UNIQUE);\nCREATE TABLE bag (v int)")
     copy.source.execute(f"INSERT INTO t SELECT n, n FROM generate_series(1, {count}) AS n")
@@ -511,7 +514,8 @@ def test_small_changes_of_large_rows_are_split_until_they_fit(copy_on_one_node):
 # -- sequences and materialized views
 
 
-@pytest.mark.parametrize("count", [3, long(300)])
+@pytest.mark.long
+@pytest.mark.parametrize("count", [3, 300])
 def test_every_node_continues_the_sequences_where_the_source_has_left_them(copy, local_cluster, count):
     copy.define(";\n".join(["CREATE SCHEMA s", *[f"CREATE SEQUENCE s.q{number}" for number in range(count)]]))
     for _ in range(3):  # the leader now has a reservation

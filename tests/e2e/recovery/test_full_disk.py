@@ -149,13 +149,14 @@ def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(d
         assert writer.missing() == set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "remedy",
     [
-        pytest.param("DELETE FROM accounts", marks=pytest.mark.system),
-        pytest.param(WITHOUT_AUDIT, marks=pytest.mark.long, id="DELETE without its trigger"),
-        pytest.param("TRUNCATE entries", marks=pytest.mark.long),
-        pytest.param("DROP TABLE entries", marks=pytest.mark.long),
+        "DELETE FROM accounts",
+        pytest.param(WITHOUT_AUDIT, id="DELETE without its trigger"),
+        "TRUNCATE entries",
+        "DROP TABLE entries",
     ],
 )
 def test_a_user_who_has_filled_the_disks_of_a_majority_gets_53100_and_can_free_them(

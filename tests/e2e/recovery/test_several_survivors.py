@@ -96,6 +96,7 @@ def commit_on(cluster: LocalCluster, shard: int) -> str:
         return client.execute_many([(bank.INCREMENT, [COUNTERS[shard]])]).id
 
 
+@pytest.mark.long
 def test_two_of_four_nodes_rebuild_the_cluster_together(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "home", nodes=4, shards=SHARDS, restart_s=None) as cluster:
         with cluster.client() as client:

@@ -160,6 +160,7 @@ def test_nologin_and_login_leave_the_permission_to_connect_as_it_is(shell, super
         assert shell(f"follower.change(lambda: {permissions}.filter(codename='connect').exists())") == may_connect
 
 
+@pytest.mark.long
 def test_the_password_forms_list_the_tokens_and_revoke_them_unless_told_otherwise(shell, web, admin):
     pk = new_user(shell, "bea")
     own = browser_of(web, "bea")
@@ -240,6 +241,7 @@ def test_a_token_for_another_user_ends_with_the_status_of_its_maker(loss, shell,
     eventually(lambda: (works(own), works(foreign)) == (True, False))
 
 
+@pytest.mark.long
 def test_rotating_the_admin_token_revokes_what_it_has_made_unless_told_otherwise(cluster, shell, web):
     def rotate(*options):
         old = ApiClient(web.address, DataDir(cluster.directory).api_token())
@@ -298,6 +300,7 @@ def test_nobody_gives_or_takes_over_a_right_that_they_lack(shell, web, superuser
     ]
 
 
+@pytest.mark.long
 def test_the_forms_say_beforehand_what_a_help_desk_may_do(shell, web, admin):
     new_user(shell, "desk", ["readers"], ["change_user", "delete_user", "change_group"])
     plain = new_user(shell, "pat")
@@ -403,6 +406,7 @@ def test_each_interface_logs_who_changed_what_from_where_and_no_secret(shell, we
     assert "register database crm" in admin.get("/admin/txstore/operation/")
 
 
+@pytest.mark.long
 def test_grants_are_logged_however_they_are_made_and_only_if_they_commit(
     cluster, shell, web, sql, admin, superuser, log, tmp_path
 ):
@@ -522,6 +526,7 @@ def held_locks(cluster, prefix):
         return {claim.name: claim.expires_at for claim in client.locks() if claim.name.startswith(prefix)}
 
 
+@pytest.mark.long
 def test_a_lease_ends_with_the_access_although_its_server_has_restarted(cluster, shell, web):
     losses = {f"restart_{loss}": change for loss, change in (LOSSES | {"user": "user.delete()"}).items()}
     for name in ("restart_none", *losses):
@@ -562,6 +567,7 @@ def test_a_lease_does_not_outlast_the_expiry_of_its_token(cluster, shell, web):
     assert [round(each) for each in hours] == [1, 1]
 
 
+@pytest.mark.long
 def test_a_server_that_has_not_heard_of_a_revocation_grants_no_long_lease(cluster, shell, web):
     new_user(shell, "max", ["writers"])
     api = new_token(shell, web, "max")

@@ -146,7 +146,7 @@ INCOMPLETE: dict[str, Callable[[str], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("incomplete", INCOMPLETE.values(), ids=INCOMPLETE.keys())
+@pytest.mark.parametrize("incomplete", sampled(INCOMPLETE.values(), 3), ids=INCOMPLETE.keys())
 def test_incomplete_requests_hold_nobody_up(
     lenient: WebServer, bystander: ApiClient, tokens: dict[str, str], incomplete: Callable[[str], bytes]
 ) -> None:
@@ -262,6 +262,7 @@ def few_connections(local_cluster: LocalCluster) -> Iterator[WebServer]:
     yield from run_server(local_cluster, TXSTORE_WEB_CONNECTIONS="64", TXSTORE_WEB_READ_S=FOR_EVER)
 
 
+@pytest.mark.long
 def test_idle_connections_keep_nobody_out(few_connections: WebServer, tokens: dict[str, str]) -> None:
     with ExitStack() as stack:
         for _ in range(500):
@@ -269,6 +270,7 @@ def test_idle_connections_keep_nobody_out(few_connections: WebServer, tokens: di
         assert ApiClient(few_connections.address, tokens["bystander"]).rows("SELECT v FROM rows WHERE id = 2") == [[0]]
 
 
+@pytest.mark.long
 def test_a_request_that_loses_its_connection_learns_why(few_connections: WebServer, tokens: dict[str, str]) -> None:
     with ExitStack() as stack:
         unfinished = stack.enter_context(closing(connect(few_connections, post("", b"{", length=2))))
@@ -279,7 +281,8 @@ def test_a_request_that_loses_its_connection_learns_why(few_connections: WebServ
     assert "limit of 64 connections" in few_connections.log.read_text()
 
 
-@pytest.mark.parametrize("count", [700, long(4_000)])
+@pytest.mark.long
+@pytest.mark.parametrize("count", [700, 4_000])
 def test_all_clients_may_connect_at_once(local_cluster: LocalCluster, count: int) -> None:
     raise_descriptor_limit()
     for server in run_server(local_cluster, TXSTORE_WEB_READ_S=FOR_EVER):

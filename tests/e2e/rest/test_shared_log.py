@@ -128,6 +128,7 @@ def test_a_fault_that_all_hosts_see_is_one_alert_with_one_acknowledgement(hosts,
     assert entries(cluster) == before
 
 
+@pytest.mark.long
 def test_a_fault_that_one_host_sees_shows_on_all_until_that_host_is_gone(hosts):
     hosts.run(2, on=(3,), watch={"worker": "fail"}, canary={"cluster": "fail"})
     assert hosts.told() == ["watch worker fail"]
@@ -183,6 +184,7 @@ def test_an_alert_that_has_ended_does_not_fire_again_when_a_recovery_rewinds_the
     assert (hosts.firing(), hosts.told()) == ([], ["disk_space n2 fail", "disk_space n2 ok"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost_entries", [2, 1], ids=["the relapse and its post", "only its post"])
 def test_a_relapse_and_its_end_are_told_once_when_a_recovery_rewinds_the_log(hosts, cluster, lost_entries):
     for state in ("fail", "ok", "fail"):
@@ -248,6 +250,7 @@ def test_each_audit_entry_reaches_all_hosts_once_and_returns_after_the_log_was_r
     assert len(entries(cluster)) == len(backup) + 3
 
 
+@pytest.mark.long
 def test_a_whole_restore_brings_the_audit_log_back_beside_the_entries_of_the_new_cluster(hosts, tmp_path):
     archive = str(tmp_path / "archive")
     hosts.shells[1]("audit.logged('before the backup', 'olga', 'command', lambda: 'done', str)")

@@ -230,6 +230,7 @@ def test_a_log_in_waits_for_a_thread_that_is_still_copying(first, second):
     assert first("User.objects.filter(username='judy').exists()") is True
 
 
+@pytest.mark.long
 def test_a_write_of_more_rows_gets_more_time():
     with mock.patch.object(remote.store, "cluster") as cluster:
         for count in (1, 5_000):

@@ -9,6 +9,7 @@ import pytest
 from tests.support import large_transactions
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.logs import log_errors
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
 from txstore.errors import ConstraintViolation, StoreError, TxnOutcome
@@ -62,7 +63,7 @@ def leader_and_client(cluster: LocalCluster) -> tuple[int, Cluster]:
     return leader, cluster.client(next(node for node in cluster.node_ids if node != leader))
 
 
-@pytest.mark.parametrize("local_cluster", [1, 3], indirect=True)
+@pytest.mark.parametrize("local_cluster", [long(1), 3], indirect=True)
 def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
         txn.execute(large_transactions.UPDATE)

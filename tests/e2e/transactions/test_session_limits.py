@@ -31,6 +31,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
         yield server
 
 
+@pytest.mark.long
 def test_a_role_gets_its_connections_and_transactions_and_then_an_error(server: SqlServer) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     assert (MAX_CONNECTIONS, MAX_OPEN_PER_USER) == (1_000, 500)

@@ -120,6 +120,7 @@ def test_a_check_that_flaps_is_one_alert_and_soon_stays_quiet(harness, webhook):
     assert (posts(webhook)[4:], Alert.objects.count()) == (["disk_space n2 warn"], 2)
 
 
+@pytest.mark.long
 def test_an_overload_gives_a_handful_of_posts_and_delays_no_other_fault(harness, webhook, seed):
     events = []
     for number, checks in enumerate(overload(seed, host=1)):

@@ -41,6 +41,7 @@ def client(store):
         store.execute(f"DROP DATABASE IF EXISTS {name}")
 
 
+@pytest.mark.long
 def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_path):
     one = client.in_database("one")
     for sql in SCHEMA.splitlines():

@@ -6,6 +6,7 @@ import pytest
 
 from nodes import grammar
 from nodes.grammar import Syntax, by_keywords, syntax_of
+from tests.support.tiers import long
 from txstore.errors import BadRequest
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.lexer import tokenize
@@ -73,6 +74,6 @@ def test_a_syntax_error_has_its_position_in_characters() -> None:
 
 
 @pytest.mark.parametrize("link", ["+1", " ISNULL", " UNION SELECT"])
-@pytest.mark.parametrize("length", [1_900, 100_000])
+@pytest.mark.parametrize("length", [1_900, long(100_000)])
 def test_a_long_chain_does_not_overflow_the_stack(link: str, length: int) -> None:
     assert syntax_of("CREATE VIEW v AS SELECT 1" + link * length) == ddl("CREATE VIEW")

@@ -55,6 +55,7 @@ def assert_agrees(databases, sql):
     assert not difference(theirs, ours, is_ordered=False)
 
 
+@pytest.mark.long
 def test_the_search_for_a_union_ends_in_deeply_nested_ors(tables):
     assert_agrees(tables, f"SELECT id FROM t WHERE {nested(2_000, 1)}")
 
@@ -108,7 +109,8 @@ def session():
         yield connection
 
 
-@pytest.mark.parametrize("count", [30_000, long(100_000)])
+@pytest.mark.long
+@pytest.mark.parametrize("count", [30_000, 100_000])
 def test_a_long_list_does_not_count_towards_the_length_of_a_query(session, count):
     tokens = ", ".join(f"'{UUID(int=number)}'::uuid" for number in range(3, count))
     names = ", ".join(f"'{'x' * 30}{number}'" for number in range(3, count))

@@ -68,6 +68,7 @@ class RoundWithRefusedKey(Round):
         self._define("CREATE TABLE child (id INT PRIMARY KEY, codes CHAR(3)[] REFERENCES parent (codes))")
 
 
+@pytest.mark.long
 def test_a_round_leaves_out_a_foreign_key_that_the_store_refuses_on_purpose(tiny):
     fuzz_round = RoundWithRefusedKey(tiny, 0)
     fuzz_round.run()

@@ -114,6 +114,7 @@ def store(tmp_path: Path) -> Iterator[Path]:
         yield path
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("query", [query_a_store, query_merged_rows])
 def test_the_parameters_of_earlier_statements_do_not_use_up_the_memory(
     worker: Worker, store: Path, query: Query
@@ -133,6 +134,7 @@ def test_a_statement_that_runs_out_of_memory_is_too_large_and_the_next_one_works
     assert query(worker, store, "SELECT length(?)") == [[len(LARGE_VALUE)]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("worker", [SMALL_HEAP_BYTES], indirect=True)
 def test_rows_that_fill_the_memory_leave_nothing_behind_for_the_next_merge(worker: Worker) -> None:
     """Small rows leave too little even to drop their table."""

@@ -13,6 +13,7 @@ import pytest
 from monitoring.server.backups.targets import Target
 from tests.support.backups import back_up, restore_from
 from tests.support.sql_server import PASSWORD, SqlServer
+from tests.support.tiers import long
 from tests.support.undo import undo
 from tests.support.waiting import eventually
 from txstore.errors import BadRequest
@@ -300,7 +301,7 @@ def test_a_role_cannot_hold_off_its_revoke_by_a_change_of_the_definition(admin, 
         mallory.execute("COMMIT")
 
 
-@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+@pytest.mark.parametrize("level", ["READ COMMITTED", long("REPEATABLE READ"), long("SERIALIZABLE")])
 def test_an_owners_revoke_aborts_nobody(server, admin, mallory, level):
     """All that the other transaction has left for its commit was planned before the privileges changed."""
     name = level.lower().replace(" ", "_")
@@ -381,6 +382,7 @@ def test_a_restore_runs_no_code_and_keeps_the_owner_and_the_stored_values(server
     assert mallory.execute("INSERT INTO before VALUES (2) RETURNING gross, twice(n)").fetchone() == (4, 6)
 
 
+@pytest.mark.long
 def test_no_code_runs_as_the_login_that_loads_rows(mallory):
     mallory.execute("""CREATE FUNCTION mine.plain(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
         AS $$ BEGIN ASSERT NOT pg_has_role('pg_maintain', 'USAGE'); RETURN n; END $$""")
@@ -451,6 +453,7 @@ def test_the_login_reads_no_constant_that_has_a_domain(mallory):
     mallory.execute("CREATE INDEX ON listed ((n + cardinality(ARRAY[1::unprivileged]))); INSERT INTO listed VALUES (1)")
 
 
+@pytest.mark.long
 def test_an_undo_runs_the_code_of_a_table_only_as_its_owner(server, admin):
     admin.execute("CREATE DATABASE undone OWNER mallory")
     with server.connect(user="mallory", password=PASSWORD, dbname="undone") as mallory, server.cluster.client() as root:

@@ -144,6 +144,7 @@ def test_a_role_that_could_read_then_and_can_now_keeps_the_past(scene, before, l
         assert scene.changes(then) == ["new"]
 
 
+@pytest.mark.long
 def test_a_feed_passes_a_time_without_access_only_if_nothing_changed_in_it(scene):
     scene.run(TO_USER)
     start = scene.now()
@@ -156,6 +157,7 @@ def test_a_feed_passes_a_time_without_access_only_if_nothing_changed_in_it(scene
     assert scene.changes(scene.now()) == []
 
 
+@pytest.mark.long
 def test_a_stale_read_is_not_older_than_the_membership(scene):
     scene.run(TO_TEAM, "UPDATE people SET ssn = 'blank'", JOIN)
     request = Request([Statement(f"SELECT ssn FROM {scene.table}")], max_staleness_ms=60_000)

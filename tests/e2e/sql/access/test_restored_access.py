@@ -102,6 +102,7 @@ def audit_log(server: SqlServer) -> list[list[str]]:
     return json.loads(server.web.manage("shell", "--verbosity", "0", "-c", f"import json; {LOGGED}"))
 
 
+@pytest.mark.long
 def test_the_grants_of_a_restore_are_logged_with_its_operator(server, client, tmp_path):
     back_up(client, tmp_path)
     run(server, "keeper", "DROP TABLE pay CASCADE", "shop")
@@ -112,6 +113,7 @@ def test_the_grants_of_a_restore_are_logged_with_its_operator(server, client, tm
     ]
 
 
+@pytest.mark.long
 def test_a_backup_does_not_count_the_rows_of_the_system_tables(server, client, tmp_path):
     assert server.web.manage("backup", str(tmp_path)).startswith("Saved 1 row ")
 
@@ -189,6 +191,7 @@ def test_a_damaged_segment_that_may_have_revoked_access_needs_consent(server, cl
         assert restore_from(new, timeline.archive, earlier, "pay", revives_access=True).rows == 1
 
 
+@pytest.mark.long
 def test_the_whole_store_of_an_earlier_time_has_no_access_that_was_taken_away_later(server, client, tmp_path):
     def shell(web, code: str) -> str:
         return web.manage("shell", "--verbosity", "0", "-c", TOKENS + code).strip()

@@ -93,6 +93,7 @@ def test_reassign_owned_waits_for_no_user(admin, leaver):
         leaver.execute("TABLE s.owned")
 
 
+@pytest.mark.long
 def test_the_new_foreign_key_of_a_third_role_does_not_hold_off_a_revoke(admin, bystander):
     bystander.execute("BEGIN; CREATE TABLE s.child (id int REFERENCES granted)")
     admin.execute("REVOKE ALL ON granted FROM leaver")
@@ -110,6 +111,7 @@ def test_a_lock_on_all_names_does_not_hold_off_the_first_revoke_on_the_schema_pu
     assert admin.execute("SELECT has_schema_privilege('leaver', 'public', 'USAGE')").fetchone() == (False,)
 
 
+@pytest.mark.long
 def test_drop_owned_by_a_group_lets_only_a_superuser_abort_its_members(admin, leaver, bystander):
     admin.execute("CREATE ROLE crew")
     admin.execute("GRANT crew TO leaver, bystander")

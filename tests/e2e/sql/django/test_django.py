@@ -61,6 +61,7 @@ def run(server: SqlServer, database: str, *command: str | Path, cwd: Path = ROOT
     return done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_django_migrates_inspects_and_dumps(server: SqlServer, connection) -> None:
     connection.execute("CREATE DATABASE inspected")
     manage = (server, "inspected", sys.executable, "-m", "django")

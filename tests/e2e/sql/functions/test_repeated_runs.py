@@ -70,6 +70,7 @@ def test_a_handler_catches_the_errors_that_only_the_shards_know(server, database
     assert not differences(server, database, script)
 
 
+@pytest.mark.long
 def test_code_sees_the_names_ids_and_times_of_its_transaction(server, database):
     names = "DECLARE current_time int; BEGIN SELECT 1 user INTO current_time; RETURN 1; END"
     audit = "BEGIN INSERT INTO audit VALUES (TG_RELID); RETURN NULL; END"

@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from tests.support.sql_server import PASSWORD
-from tests.support.tiers import long
+from tests.support.tiers import long, sampled
 
 # `is_known` brings the secret's row into a run that has not looked for its embargo yet.
 SCHEMA = r"""
@@ -118,7 +118,7 @@ def define_reveal(owner, condition: str, ending: str) -> None:
             IF p IS NULL THEN RETURN 0; END IF; {CONDITIONS[condition]}; {ending}; END $$""")
 
 
-@pytest.mark.parametrize("condition", CONDITIONS)
+@pytest.mark.parametrize("condition", sampled(CONDITIONS, 2))
 def test_a_block_gets_no_value_that_a_row_or_a_constraint_withholds(server, owner, prober, condition):
     """A run that got the value would never end, not even at its timeout."""
     define_reveal(owner, condition, "RETURN p")
@@ -131,7 +131,7 @@ def test_a_block_gets_no_value_that_a_row_or_a_constraint_withholds(server, owne
             assert is_locked(server, "marks", 40 + id) == is_revealed
 
 
-@pytest.mark.parametrize("condition", CONDITIONS)
+@pytest.mark.parametrize("condition", sampled(reversed(CONDITIONS), 2))
 @pytest.mark.parametrize(
     ("level", "use"),
     [

@@ -116,6 +116,7 @@ def test_the_columns_of_a_described_statement_count_while_it_exists(server: SqlS
         assert raw.send(query("ROLLBACK; DEALLOCATE ALL; SELECT 1"))[-2] == "C b'SELECT 1\\x00'"
 
 
+@pytest.mark.long
 def test_listing_the_cursors_of_a_session_takes_little_memory(server: SqlServer) -> None:
     portals = [bind(portal=f"p{n}") for n in range(50)]
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:

@@ -120,7 +120,8 @@ def test_refusals_are_logged(server):
         eventually(lambda reason=reason: reason in server.log.read_text())
 
 
-@pytest.mark.parametrize("count", [400, long(MAX_SQL_CONNECTIONS)])
+@pytest.mark.long
+@pytest.mark.parametrize("count", [400, MAX_SQL_CONNECTIONS])
 def test_all_clients_may_connect_at_once(secure, verified, count):
     users = [f"crowd{count}_{number}" for number in range(MAX_SQL_CONNECTIONS // MAX_CONNECTIONS)]
     with secure.connect() as admin:

@@ -52,12 +52,14 @@ def test_only_the_statements_that_need_it_fail(server, client):
     assert "view paths in the database old" in reported(client)
 
 
+@pytest.mark.long
 def test_a_dump_goes_on_and_names_it(server, client):
     done = subprocess.run(["pg_dump", "old"], env=server.environment(), capture_output=True, text=True, check=True)
     assert "1\ta\n" in done.stdout
     assert done.stderr.count("the view paths cannot be loaded") == 1
 
 
+@pytest.mark.long
 def test_a_restore_goes_on_and_keeps_its_rows(client, tmp_path, caplog):
     assert restore_from(client, back_up(client, tmp_path), Target(database="old"), "restored")[:2] == (3, 2)
     assert client.in_database("restored").execute("TABLE checked").rows == [["1", "b"]]

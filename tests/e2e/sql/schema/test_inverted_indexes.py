@@ -49,6 +49,7 @@ def found(client: Cluster, number: int) -> list[int]:
     return [id for (id,) in first]
 
 
+@pytest.mark.long
 def test_an_undo_brings_back_the_tokens(notes: Cluster) -> None:
     transaction = commit(notes, RETAG.format(101, 102), "DELETE FROM notes WHERE id = 103")
     assert [found(notes, number) for number in (101, 102, 103)] == [[], [101, 102], []]
@@ -98,6 +99,7 @@ def test_each_isolation_level_sees_its_own_rows_and_serializable_locks_the_searc
         reader.execute("ROLLBACK")
 
 
+@pytest.mark.long
 def test_the_tokens_survive_a_split_and_a_crash(tmp_path: Path) -> None:
     with running_cluster(tmp_path, **SINGLE_NODE) as cluster:
         with cluster.client() as client:

@@ -163,6 +163,7 @@ def test_a_dropped_table_comes_back_whole_and_a_copy_says_what_it_lacks(server, 
     assert keeper.execute(facts).fetchone() == (3, 0, "a\\b", False)
 
 
+@pytest.mark.long
 def test_nobody_finds_a_table_until_it_is_whole(server, admin, client, keeper, tmp_path):
     archive = back_up(client, tmp_path)
     keeper.execute("DROP TABLE orders CASCADE")
@@ -281,6 +282,7 @@ def test_no_overload_of_another_role_takes_over_a_restored_call(server, client, 
         clerk.execute(f"DROP {overload.partition(' RETURNS')[0].partition(' AS')[0]}")  # nothing depends on it
 
 
+@pytest.mark.long
 def test_an_overload_that_appears_during_the_publication_takes_over_no_call(
     server, client, keeper, tmp_path, monkeypatch
 ):
@@ -301,6 +303,7 @@ def test_an_overload_that_appears_during_the_publication_takes_over_no_call(
     assert keeper.execute("INSERT INTO bait VALUES (gen_random_uuid())").rowcount == 1
 
 
+@pytest.mark.long
 def test_a_name_in_the_body_of_a_restored_function_must_not_be_that_of_another_role(server, client, keeper, tmp_path):
     keeper.execute("""GRANT CREATE ON SCHEMA public TO clerk; CREATE FUNCTION helper() RETURNS int RETURN 1;
         CREATE FUNCTION first() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN helper(); END';
@@ -359,6 +362,7 @@ def test_no_trigger_gets_a_function_that_runs_as_another_owner_by_now(server, cl
     assert keeper.execute("SELECT FROM pg_trigger WHERE tgname = 'noted'").fetchall() == []
 
 
+@pytest.mark.long
 def test_what_a_role_plants_during_a_restore_gets_neither_its_rows_nor_a_stronger_owner(
     server, client, keeper, tmp_path
 ):
@@ -525,6 +529,7 @@ def test_the_list_hides_a_staged_table_but_not_one_whose_name_begins_like_that()
     assert [commit.changes for commit in _commits(segment, "orders", {})] == ["orders: 1 deleted; #log: 1 written"]
 
 
+@pytest.mark.long
 def test_the_default_database_is_copied_without_the_users_and_stays_closed(server, admin, client, tmp_path):
     admin.execute("CREATE TABLE notes (id int); INSERT INTO notes VALUES (1); GRANT SELECT ON notes TO clerk")
     admin.execute("CREATE ROLE guest")

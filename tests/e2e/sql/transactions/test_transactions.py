@@ -492,6 +492,7 @@ def test_the_work_of_a_client_that_has_gone_ends(server: SqlServer, connection: 
     assert scalar(connection, f"SELECT count(*) FROM (SELECT FROM {table} FOR UPDATE) AS locked") == 10
 
 
+@pytest.mark.long
 def test_sessions_read_one_shard_each_at_a_common_snapshot(server: SqlServer, connection: Connection) -> None:
     connection.execute("CREATE TABLE spread (id int PRIMARY KEY)")
     connection.execute("INSERT INTO spread SELECT generate_series(1, 36000)")

@@ -16,7 +16,7 @@ import pytest
 from nodes.pgwire.settings import SessionSettings
 from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
-from tests.support.tiers import long
+from tests.support.tiers import long, sampled
 from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.ids import MAX_USER
@@ -113,7 +113,7 @@ def test_a_large_read_works_on_a_snapshot_and_under_locks(both, sql):
         assert answer(ours, sql) == answer(theirs, sql)
 
 
-@pytest.mark.parametrize("sql", WRITES, ids=range(len(WRITES)))
+@pytest.mark.parametrize("sql", sampled(WRITES, 2), ids=range(len(WRITES)))
 def test_a_large_write_changes_the_same_rows_as_in_postgresql(both, sql):
     ours, theirs = both
     with ours.transaction(force_rollback=True), theirs.transaction(force_rollback=True):
@@ -521,6 +521,7 @@ def test_cached_reads_equal_uncached_ones_beside_writes_schema_changes_and_a_kil
     assert_cache_is_right(client)
 
 
+@pytest.mark.long
 def test_a_search_in_a_cached_table_uses_its_gin_index(client):
     client.execute("UPDATE account SET bytes = repeat('x', 1000)::bytea")
     client.execute("CREATE INDEX by_data ON account USING gin (data)")
