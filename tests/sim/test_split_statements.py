@@ -30,6 +30,7 @@ def run_with_split(client: Client, sql: str, reads: int, is_outdated: bool) -> A
     counter = itertools.count()
     paused = list[Future[None]]()
     read = router.read
+    read_at_once = router.read_at_once
 
     async def pausing(*arguments: Any) -> Any:
         if next(counter) == reads:
@@ -37,7 +38,11 @@ def run_with_split(client: Client, sql: str, reads: int, is_outdated: bool) -> A
             await paused[0]
         return await read(*arguments)
 
-    with patch.object(router, "read", pausing):
+    def at_once_after_the_split(*arguments: Any) -> Any:
+        """The node's own replicas would else answer the later reads, which then could not be paused."""
+        return read_at_once(*arguments) if paused else {}
+
+    with patch.multiple(router, read=pausing, read_at_once=at_once_after_the_split):
         responses = start(client, sql)
         client.cluster.run_until(lambda: paused)
         client.cluster.split("s1")
