@@ -5,8 +5,9 @@ statement themselves (`pushdown`), or which rows PostgreSQL needs to run it (`ga
 spare the shards a scan. A `BoundStatement` is a plan together with the values of one execution (binding.py). An
 `InlinePlan` is the part of a gathered plan by which the gateway can do without PostgreSQL.
 
-A plan refers to values by their position in its *pool*: the parameters, the CLOCKS, and its constants. The *lock tree*
-has a table at its root, and below that the prefixes of its primary key (docs/architecture/transactions.md#locks).
+Plans are frozen, because all runs of a text share them. A plan refers to values by their position in its *pool*: the
+parameters, the CLOCKS, and its constants. The *lock tree* has a table at its root, and below that the prefixes of its
+primary key (docs/architecture/transactions.md#locks).
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ class IndexedTable(msgspec.Struct, array_like=True, frozen=True):
     indexes: list[TableDef] = []
 
 
-class EqualityFilter(msgspec.Struct, array_like=True):
+class EqualityFilter(msgspec.Struct, array_like=True, frozen=True):
     """Says that a scan only needs rows in which the engine's expression `compared` has one of some values.
 
     These are the `constants`, the results of `computed`, or the elements of the parameter at the position `array`. In a
@@ -250,7 +251,7 @@ class TokenSearch(msgspec.Struct, array_like=True, frozen=True):
     parameters: list[int]
 
 
-class Scan(msgspec.Struct, array_like=True):
+class Scan(msgspec.Struct, array_like=True, frozen=True):
     """Describes the rows that one scan of PostgreSQL's plan needs from the table `GatherPlan.tables[table]`.
 
     They satisfy all `equal` and all `conjuncts`, which are conditions in the engine's SQL and include the `ranges`. A
@@ -309,7 +310,7 @@ class UnionFilter(msgspec.Struct, array_like=True, frozen=True):
     rivals: list[KeySearch]
 
 
-class TopN(msgspec.Struct, array_like=True):
+class TopN(msgspec.Struct, array_like=True, frozen=True):
     """Says that an `ORDER BY … LIMIT` needs only the first rows of `scan` in this `order`, provided that these give a
     full result. Otherwise the gateway reads more.
 
@@ -346,7 +347,7 @@ class PagedScan(msgspec.Struct, array_like=True, frozen=True):
     order: list[SortKey]
 
 
-class ForeignKeyRef(msgspec.Struct, array_like=True):
+class ForeignKeyRef(msgspec.Struct, array_like=True, frozen=True):
     """Connects a foreign key with its tables, which are positions in `GatherPlan.tables`."""
 
     key: TableDef
@@ -445,7 +446,7 @@ class TimeInput(StrEnum):
     COMPOSED_WITH_SOFT_ERRORS = "composed with soft errors"  # of texts that it may give that word itself
 
 
-class GatherPlan(msgspec.Struct, array_like=True):
+class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
     """Plans a statement that PostgreSQL runs on gathered rows.
 
     - `parameters` has the types of the parameters of `sql`.

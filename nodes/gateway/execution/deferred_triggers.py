@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.code import CodeRunner
@@ -37,15 +38,13 @@ async def fire_triggers(
             # The events fire as an empty statement with code, in the context of the last one that deferred some.
             last = due.statement
             plan = GatherPlan("", [], times=last.plan.times, context=last.plan.context, runs_code=True)
-            gathered = GatherStatement(
-                plan, last.values[-CLOCKS:], [], session=last.session, statement_us=last.statement_us
-            )
+            session = last.session
             if running is not None and running.session:
-                gathered.session = running.session
-                plan.times = running.times
+                session = running.session
                 path = running.context.search_path
-                temp_schema = running.context.temp_schema
-                plan.context = msgspec.structs.replace(plan.context, search_path=path, temp_schema=temp_schema)
+                context = replace(plan.context, search_path=path, temp_schema=running.context.temp_schema)
+                plan = replace(plan, times=running.times, context=context)
+            gathered = GatherStatement(plan, last.values[-CLOCKS:], [], session=session, statement_us=last.statement_us)
             reads = new_reads()
             # The triggers of a temporary table may write to a database that a move has closed meanwhile.
             reads.absent = next_markers(require_database(gateway.catalog.table, plan.context.database))

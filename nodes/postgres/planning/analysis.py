@@ -248,9 +248,6 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
         or _may_use_index(database, plan, table, query)
     ):
         plan, searches = _plan_gathered(database, typed._replace(plan=plan), generic_plan())
-        searches.filters_by_calls = bool(searches.has_effects or searches.sequences) and filters_by_calls(
-            database, query
-        )
         plan = replace(plan, entries=plan.entries + _versions_of(auxiliary))
     else:
         searches = _searches_of_pushdown(database, typed._replace(plan=plan), generic_plan)
@@ -259,7 +256,7 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
     plan = _settle_explained(plan)
     if plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
-            _bind_in_advance(database, plan, plan.gathered, table, query)
+            plan = replace(plan, gathered=_with_inline_plan(database, plan, plan.gathered, table, query))
     plan = replace(plan, outline=outline(plan))
     written = written or typed  # a new overload of a function could take a literal, but not a typed parameter
     return _with_name_dependencies(database, plan, identifiers, written.query, written.stmt.sql)
@@ -309,10 +306,8 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
     foreign_keys = entries.foreign_keys(table) if kind in (PlanKind.JUDGE_UNDO, PlanKind.UNDO) else []
     names = list(dict.fromkeys([table.name, *[related for key in foreign_keys for related in key.depends_on[:2]]]))
     tables = [entries.by_name[used_name] for used_name in names]
-    gathered = GatherPlan(sql, list(parameters), [], written=[0], context=database.context)
-    gathered.tables = [
-        IndexedTable(without_ddl(used), list(map(without_ddl, entries.indexes(used)))) for used in tables
-    ]
+    stored = [IndexedTable(without_ddl(used), list(map(without_ddl, entries.indexes(used)))) for used in tables]
+    gathered = GatherPlan(sql, list(parameters), stored, written=[0], context=database.context)
     for key in foreign_keys:
         child, parent = map(names.index, key.depends_on[:2])
         gathered.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
@@ -412,12 +407,13 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     targets = _targets(database, query)
     context = context_of_block(database, sql) if plan.kind == PlanKind.BLOCK else database.context
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
-    GatherPlanner(gathered, database.entries, database.entry_of, database.names).write_to(targets)
-    gathered.sequences = _certain_draws(database, query)
-    gathered.filters_by_calls = filters_by_calls(database, query)
+    planner = GatherPlanner(gathered, database.entries, database.entry_of, database.names)
+    planner.write_to(targets)
+    draws = _certain_draws(database, query)
+    gathered = replace(planner.plan, sequences=draws, filters_by_calls=filters_by_calls(database, query))
     if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not plan.is_explained:
         scope = Scope(database.names, targets[0], len(plan.parameters))
-        gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
+        gathered = replace(gathered, own_scan=scan_by_keys(query, targets[0], gathered.written[0], scope))
         if (search := scan_of_write(query, gathered.written[0], scope)) is not None:
             searches = GatherPlan(sql, [], gathered.tables, [search], [[0]])
             plan = replace(plan, wanted_indexes=wanted_indexes(searches, query))
@@ -660,7 +656,7 @@ def _searches_of_pushdown(
         planner.read(generic_plan(), typed.referenced, in_pages=False)
     except BadRequest, NotSupported, TooLarge:  # the shards can run it all the same
         return None
-    return searches
+    return planner.plan
 
 
 def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) -> Node:
@@ -709,19 +705,26 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database.names)
     called = {database.names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
-    gather_plan.notifies = "pg_notify" in called
-    gather_plan.reads_estimates = _reads_estimates(database, sql, statement)
-    gather_plan.has_effects = gather_plan.reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called))
-    gather_plan.time_input = time_input_of(database, statement, nodes)
+    reads_estimates = _reads_estimates(database, sql, statement)
+    planner.amend(
+        notifies="pg_notify" in called,
+        reads_estimates=reads_estimates,
+        has_effects=reads_estimates or any(map(effects.FUNCTIONS.fullmatch, called)),
+        time_input=time_input_of(database, statement, nodes),
+    )
     source = EmbeddedExpressions(database, partial(_explain, database, is_own=True))
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained, source)
     gathered = planner.plan
-    # The tree lacks the parameters in the target of ON CONFLICT.
-    gathered.may_be_generic = not gathered.resolves_conflicts and may_be_generic(nodes, database.names.function)
+    gathered = replace(
+        gathered,
+        # The tree lacks the parameters in the target of ON CONFLICT.
+        may_be_generic=not gathered.resolves_conflicts and may_be_generic(nodes, database.names.function),
+        filters_by_calls=bool(gathered.has_effects or gathered.sequences) and filters_by_calls(database, typed.query),
+    )
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):
         return plan, gathered
     if isinstance(plan.pushdown, SearchPlan) and finds_all_rows_by_filter(gathered):
-        gathered.aggregation = plan.pushdown.aggregation
+        gathered = replace(gathered, aggregation=plan.pushdown.aggregation)
     relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
     used = [
         *filter(None, relations),
@@ -737,13 +740,12 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
     changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
     changed += [entry.name for entry, count in gathered.sequences if count]
     entries = _versions_of({entry.name: entry for entry in used}.values())
-    plan = replace(plan, gathered=gathered, entries=entries, changed=changed)
     if planner.reads_catalogs or database.reads_catalogs(typed.identifiers, loaded):
         plan = replace(plan, catalog=database.entries.version)
         # The embedded database for tools has keywords in its views, which would show its own session and clock.
         has_keywords = any(mentions_keywords(entry.script) for entry in used if entry.kind == EntryKind.VIEW)
-        gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
-    return plan, gathered
+        gathered = replace(gathered, reads_catalogs=not gathered.tables and not changed and not has_keywords)
+    return replace(plan, gathered=gathered, entries=entries, changed=changed), gathered
 
 
 def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> bool:
@@ -760,31 +762,31 @@ def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> b
     return any(text.uses_name(source, _ESTIMATES) for source in texts)
 
 
-def _bind_in_advance(
+def _with_inline_plan(
     database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
-) -> None:
-    """Sets `gathered.inline_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise it leaves
-    that None, or raises Untranslatable. `table` is the first one of the query.
+) -> GatherPlan:
+    """Returns `gathered` with an `inline_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise
+    it returns it unchanged, or raises Untranslatable. `table` is the first one of the query.
     """
     if needs_search(gathered):
-        return
+        return gathered
     planner = InlinePlanner(query, gathered, database.entry_of, database.names)
     entries = database.entries
     refuse_other_sessions([stored.table for stored in gathered.tables], database.context)
     # Only PostgreSQL gives the error for a materialized view without data.
     if any(stored.table.detail == MaterializedViewDef(False) for stored in gathered.tables):
-        return
+        return gathered
     if plan.kind == PlanKind.SELECT:
-        gathered.inline_plan = planner.plan_select()
+        return replace(gathered, inline_plan=planner.plan_select())
     if (
         plan.kind not in (PlanKind.INSERT, PlanKind.UPDATE, PlanKind.DELETE)
         or table is None
         or table.kind != EntryKind.TABLE
         or entries.staged(table)
     ):
-        return
+        return gathered
     if plan.kind != PlanKind.DELETE and (is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table)):
-        return
+        return gathered
     indexed = IndexedColumns(set(table.primary_key), set())
     # An inline INSERT checks the values for inverted indexes itself (inline/writes.py).
     left_out = [index for index in entries.indexes(table) if index.is_inverted and plan.kind == PlanKind.INSERT]
@@ -794,13 +796,14 @@ def _bind_in_advance(
         columns.add(table.visible[int(number) - 1])
     if plan.kind == PlanKind.UPDATE and plan.pushdown is None:
         with suppress(Untranslatable):
-            gathered.inline_plan = planner.plan_update(indexed)
+            return replace(gathered, inline_plan=planner.plan_update(indexed))
     if plan.kind != PlanKind.INSERT:
-        gathered.inline_plan = gathered.inline_plan or planner.plan_change(indexed, plan.kind == PlanKind.DELETE)
-    elif all(
-        entry.kind != EntryKind.DOMAIN for entry in entries.dependencies(table)
-    ):  # a domain also validates an omitted column
-        gathered.inline_plan = planner.plan_insert(table, indexed)
+        return replace(gathered, inline_plan=planner.plan_change(indexed, plan.kind == PlanKind.DELETE))
+    # A domain also validates an omitted column.
+    if any(entry.kind == EntryKind.DOMAIN for entry in entries.dependencies(table)):
+        return gathered
+    insert = planner.plan_insert(table, indexed)
+    return replace(gathered, inline_plan=insert, draws_per_row=planner.draws_per_row)
 
 
 def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[tuple[str, ...], bool]:

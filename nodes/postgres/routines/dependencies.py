@@ -369,9 +369,11 @@ class Dependencies:
         counts = dict.fromkeys(
             [*plan.sequences, *[(sequence, 0) for sequence in sampled], *[(sequence, -1) for sequence in used]]
         )
-        plan.sequences = sorted(counts, key=lambda counted: counted[1] != 0)
-        plan.sets_sequences |= bool(functions & SETVAL)
-        if plan.sets_sequences and functions & NEXTVAL and not self._recorder.changes_schema:
+        sets_sequences = plan.sets_sequences or bool(functions & SETVAL)
+        self._planner.amend(
+            sequences=sorted(counts, key=lambda counted: counted[1] != 0), sets_sequences=sets_sequences
+        )
+        if sets_sequences and functions & NEXTVAL and not self._recorder.changes_schema:
             self._refusal = self._refusal or NotSupported("setval and nextval in one statement")
 
     def _exact_keys(self) -> set[str]:
@@ -434,7 +436,8 @@ class Dependencies:
         triggers = [routine for routine in self._code if plan.written and routines.returns_trigger(routine.script)]
         called = self._called + triggers
         tables = [stored.table for stored in plan.tables]
-        plan.volatile_reads = [table.id for table in routines.read_by_volatile(database.entries, called, tables)]
+        read = routines.read_by_volatile(database.entries, called, tables)
+        self._outcome.plan = replace(plan, volatile_reads=[table.id for table in read])
 
     def _add_entries(self) -> None:
         """Adds the tables, sequences, views and routines that the run has used to the entries on which its outcome

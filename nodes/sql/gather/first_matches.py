@@ -151,7 +151,9 @@ class _Finder:
             if column is not None or not is_key or equal[0].column < 0:
                 return
             column = equal[0].column
-        scan.first_matches = FirstMatches(-1 if column is None else column, order, is_full_order, limit)
+        collector.amend(
+            number, first_matches=FirstMatches(-1 if column is None else column, order, is_full_order, limit)
+        )
 
 
 def _chain(top: Node) -> list[Node]:

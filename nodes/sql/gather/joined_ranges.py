@@ -8,6 +8,8 @@ A row that is greater than some value of the other scan is greater than the leas
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.lineage import JOINS, ColumnSource, Lineage, is_discarded_by, join_conditions, strip_relabel
 from nodes.sql.gather.scans import COMMUTED, ScanCollector
@@ -57,4 +59,5 @@ def _add(plan: GatherPlan, target: ColumnSource, operator: str, source: ColumnSo
     given = plan.tables[plan.scans[source.scan].table].table.columns[source.column]
     is_comparable = column.type in _ORDERED_TYPES and types.family(column.type) == types.family(given.type)
     if is_comparable and any(column.sql in key_expressions(stored.table, index) for index in [None, *stored.indexes]):
-        scan.joined_ranges = [*scan.joined_ranges, JoinedRange(column.sql, operator, (source.scan, source.column))]
+        bound = JoinedRange(column.sql, operator, (source.scan, source.column))
+        plan.scans[target.scan] = replace(scan, joined_ranges=[*scan.joined_ranges, bound])

@@ -28,7 +28,7 @@ from nodes.sql.gather.costs import best_index
 from nodes.sql.gather.planner import GatherPlanner, rounds_of, unique_keys, without_ddl
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import Row
-from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.gather.scans import ScanCollector, renumbered
 from nodes.sql.gather.steps import ComputeValues
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
@@ -195,20 +195,20 @@ class NestedPlanner(GatherPlanner):
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
         scans = collector.scans
-        closed = [scan for scan in scans if self.plan.tables[scan.table].table.name in self.closed]
-        if any(scan.wait == WaitPolicy.SKIP_LOCKED or not key_filters(scan) for scan in closed):
+        closed = [at for at, scan in enumerate(scans) if self.plan.tables[scan.table].table.name in self.closed]
+        if any(scans[at].wait == WaitPolicy.SKIP_LOCKED or not key_filters(scans[at]) for at in closed):
             self._add_tables(statement, nodes, execution.clock_readings)
             return
         if is_plain and len(scans) == 1:
             self._limit(collector, statement["planTree"])
         # The first rows are not enough if the run updates or deletes rows of the table.
-        for scan in scans:
+        for number, scan in enumerate(scans):
             if self.operations.get(scan.table, {CmdType.CMD_INSERT}) != {CmdType.CMD_INSERT}:
-                scan.first_by = None
+                collector.amend(number, first_by=None)
         self._skip_locked(collector, nodes if is_plain else [])
-        for scan in scans:
-            scan.equal = [widened for equal in scan.equal if (widened := self._with_written(scans, equal))]
-            scan.planning = execution.planning
+        for number, scan in enumerate(scans):
+            equalities = [widened for equal in scan.equal if (widened := self._with_written(scans, equal))]
+            collector.amend(number, equal=equalities, planning=execution.planning)
         if closed:
             self._widen_to_lookups(closed, scans)
         # A loop may repeat one lookup with many values. `finish` merges those of one kind.
@@ -220,17 +220,11 @@ class NestedPlanner(GatherPlanner):
         elif self._is_new(scans):
             self._append(scans, collector.covered, execution.clock_readings)
 
-    def _widen_to_lookups(self, closed: list[Scan], scans: list[Scan]) -> None:
+    def _widen_to_lookups(self, closed: list[int], scans: list[Scan]) -> None:
         """Leaves only the keys of the `closed` ones among a statement's scans, and notes these lookups."""
         lookups = []
-        for scan in closed:
-            scan.equal = key_filters(scan)
-            scan.conjuncts = []
-            scan.ranges = []
-            scan.patterns = []
-            scan.is_complete = False
-            scan.first_by = None
-            scan.has_like = False
+        for number in closed:
+            scan = scans[number] = replace(_with_only(scans[number], key_filters(scans[number])), first_by=None)
             table = self.plan.tables[scan.table].table
             values = {table.columns[equal.column].name: equal.constants for equal in scan.equal}
             lookups.append(Lookup(table.name, values))
@@ -265,11 +259,9 @@ class NestedPlanner(GatherPlanner):
         plan = self.plan
         offset = len(self.plan.scans)
         for number, members in enumerate(rounds_of(replace(plan, scans=scans), covered)):
-            plan.rounds += [[]] if number == len(plan.rounds) else []
+            plan.rounds.extend([[]] if number == len(plan.rounds) else [])
             plan.rounds[number] += [offset + member for member in members]
-        for equal in [equality for scan in scans for equality in scan.equal]:
-            equal.source = equal.source and (offset + equal.source[0], equal.source[1])
-        plan.scans += scans
+        plan.scans.extend([renumbered(scan, lambda source: offset + source) for scan in scans])
         self.readings_before += [clock_readings] * len(scans)
 
     def _normalize(self, node: Node) -> bool:
@@ -350,18 +342,16 @@ class NestedPlanner(GatherPlanner):
         is_prefix = index is None or fixed == {key.compared for key in indexes.detail_of(index).keys[: len(fixed)]}
         are_single = all(len(equal.constants) == 1 and equal.computed is None for equal in scan.equal)
         if is_prefix and are_single and len(conjuncts(node["qual"])) == len(fixed):
-            _take_first(scan, top_n)
+            _take_first(collector, top_n)
 
     def _skip_locked(self, collector: ScanCollector, nodes: list[Node]) -> None:
         """Decides for each scan with SKIP LOCKED whether it may skip rows, and how many rows it needs.
 
         A statement that also reads other rows of the table has to wait for them anyway, and so skips none.
         """
-        for number, scan in [
-            (number, candidate)
-            for number, candidate in enumerate(collector.scans)
-            if candidate.wait == WaitPolicy.SKIP_LOCKED
-        ]:
+        for number, scan in enumerate(collector.scans):
+            if scan.wait != WaitPolicy.SKIP_LOCKED:
+                continue
             stored = self.plan.tables[scan.table]
             covered = set(collector.covered)
             try:
@@ -370,12 +360,13 @@ class NestedPlanner(GatherPlanner):
                 collector.cover(number, unique_keys(stored))
             except NotSupported:  # the scan waits instead, and what `cover` has marked so far is undone
                 collector.covered = covered
-                scan.wait = WaitPolicy.WAIT
-                for other_scan in [candidate for candidate in collector.scans if candidate.table == scan.table]:
-                    # Upgrading a shared lock would deadlock with the next client that takes work from this table.
-                    other_scan.writes = other_scan.writes or scan.writes
+                collector.amend(number, wait=WaitPolicy.WAIT)
+                # Upgrading a shared lock would deadlock with the next client that takes work from this table.
+                for at, other in enumerate(collector.scans):
+                    if other.table == scan.table and scan.writes:
+                        collector.amend(at, writes=True)
         if not self.offers_all_rows and (top_n := collector.top_n_skip_locked(nodes)):
-            _take_first(collector.scans[top_n.scan], top_n)
+            _take_first(collector, top_n)
 
 
 def writes_in(statement: Node) -> list[tuple[str, Node]]:
@@ -410,13 +401,12 @@ def _hash_of(scans: list[Scan]) -> bytes:
     return hashlib.blake2b(msgspec.msgpack.encode(scans), digest_size=16).digest()
 
 
-def _take_first(scan: Scan, top_n: TopN) -> None:
-    """Restricts the scan to its first rows, if LIMIT and OFFSET are small constants and the order has all sort keys."""
+def _take_first(collector: ScanCollector, top_n: TopN) -> None:
+    """Restricts a scan to its first rows, if LIMIT and OFFSET are small constants and the order has all sort keys."""
     if top_n.is_full_order and not top_n.limit.values:
         wanted, offset = (bound or 0 for bound in ComputeValues(top_n.limit, []).run())
         if 0 < wanted <= wanted + offset <= MAX_FIRST_ROWS:
-            scan.first_by = top_n.order
-            scan.first_count = wanted + offset
+            collector.amend(top_n.scan, first_by=top_n.order, first_count=wanted + offset)
 
 
 def _is_lookup(scan: Scan) -> bool:
@@ -443,4 +433,9 @@ def _merged(scans: list[Scan]) -> Scan:
         replace(equalities[0], constants=[value for equality in equalities for value in equality.constants])
         for equalities in zip(*[scan.equal for scan in scans], strict=True)
     ]
-    return replace(scans[0], equal=equal, conjuncts=[], ranges=[], has_like=False, patterns=[], is_complete=False)
+    return _with_only(scans[0], equal)
+
+
+def _with_only(scan: Scan, equal: list[EqualityFilter]) -> Scan:
+    """Returns the scan with these equalities in place of its filter."""
+    return replace(scan, equal=equal, conjuncts=[], ranges=[], has_like=False, patterns=[], is_complete=False)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from enum import IntEnum, auto
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.graphs import closure
 from nodes.sql import tree
@@ -46,7 +47,7 @@ _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "
 
 
 class GatherPlanner:
-    """Fills a `GatherPlan` from PostgreSQL's plan of the statement.
+    """Completes a new `GatherPlan` from PostgreSQL's plan of the statement. `plan` is its latest version.
 
     `entry_of` returns the catalog's entry for an id of the embedded database, or None for PostgreSQL's own objects.
     """
@@ -62,6 +63,10 @@ class GatherPlanner:
         self._names = names
         self._positions: dict[str, int] = {}  # in `plan.tables`, by the name of the table
 
+    def amend(self, **fields: object) -> None:
+        """Replaces the plan by a copy with these fields."""
+        self.plan = replace(self.plan, **fields)
+
     def read(
         self, statement: Node, loaded: list[TableDef], in_pages: bool, source: ExpressionSource | None = None
     ) -> None:
@@ -71,21 +76,23 @@ class GatherPlanner:
         `statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to. With `in_pages`, the
         result of a SELECT is wanted in pages. Inverted indexes are used only with a `source`.
         """
-        plan = self.plan
         nodes = tree.operations([statement["planTree"], statement["subplans"]])
-        collector = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
+        collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned, self.plan.scans)
         collector.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
         self.write_to(
             [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
         )
-        plan.resolves_conflicts = any(node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE for node in writes)
-        plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes)
+        self.amend(
+            resolves_conflicts=any(node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE for node in writes),
+            may_replace_rows=len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes),
+        )
         self._add_sequences(statement["planTree"], nodes, loaded)
         if writes == [statement["planTree"]] and writes[0]["operation"] == CmdType.CMD_INSERT:
             self._count_draws(writes[0]["lefttree"])
         row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != LockClauseStrength.LCS_NONE]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
+        plan = self.plan
         if not plan.skip_locked_scans:
             add_value_lists(collector)
             add_unions(plan, collector)
@@ -94,29 +101,29 @@ class GatherPlanner:
             if not any(scan.tokens for scan in plan.scans):  # a covered scan would lose them
                 cover_self_joins(plan, collector)
             add_joined_ranges(plan, collector)
-            add_recursions(plan, collector)
+            add_recursions(collector)
         # Find out whether the first rows are enough, and whether the statement can run page by page.
         if plan.skip_locked_scans:
             for number, scan in enumerate(plan.scans):
                 if scan.wait == WaitPolicy.SKIP_LOCKED:
                     collector.cover(number, unique_keys(plan.tables[scan.table]))
-            plan.top_n = collector.top_n_skip_locked(nodes)
+            self.amend(top_n=collector.top_n_skip_locked(nodes))
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
             self._add_top_n(collector, statement["planTree"], may_share=False)
-            plan.stream = collector.stream() if is_split else None
+            self.amend(stream=collector.stream() if is_split else None)
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
-            plan.paged_scan = self._paged(writes[0], collector.unshared(collector.drivers(writes[0]["lefttree"])))
+            self.amend(paged_scan=self._paged(writes[0], collector.unshared(collector.drivers(writes[0]["lefttree"]))))
             # Without any condition for the shards, the gateway would fetch the whole table.
             if plan.scans and not plan.scans[0].conjuncts:
                 collector.add_whole_filter(writes[0]["lefttree"])
         if not plan.skip_locked_scans:
-            add_first_matches(plan, collector)
-            if plan.top_n is None and not writes and self._only_reads():
+            add_first_matches(self.plan, collector)
+            if self.plan.top_n is None and not writes and self._only_reads():
                 counted = collector.counted_limit()
                 self._add_top_n(collector, counted or statement["planTree"], may_share=counted is None)
-            add_implied_equalities(plan, collector.lineage, nodes)
-        plan.rounds = rounds_of(plan, collector.covered)
+            add_implied_equalities(self.plan, collector.lineage, nodes)
+        self.amend(rounds=rounds_of(self.plan, collector.covered))
         self._add_projections(statement["permInfos"] or [])
 
     def _add_top_n(self, collector: ScanCollector, top: Node, may_share: bool) -> None:
@@ -127,19 +134,19 @@ class GatherPlanner:
         if not top_n.order:
             drivers = collector.drivers(top["lefttree"])
             drivers = drivers if may_share else collector.unshared(drivers)
-            top_n.scan = _first_with_many_rows(plan, collector.covered, drivers)
+            top_n = replace(top_n, scan=_first_with_many_rows(plan, collector.covered, drivers))
         if plan.scans[top_n.scan].first_matches is not None or plan.scans[top_n.scan].first_by is not None:
             return
-        plan.top_n = top_n
-        top_n.is_shared = may_share
-        top_n.is_counted = top is not collector.statement["planTree"]
+        top_n = replace(top_n, is_shared=may_share, is_counted=top is not collector.statement["planTree"])
         if _is_filtered_by_join(plan, top_n):  # it then reads some more rows than the LIMIT at once
-            plan.scans[top_n.scan].is_complete = False
+            collector.amend(top_n.scan, is_complete=False)
         if top_n.is_shared:
-            collector.locate_key(top_n)
+            top_n = collector.locate_key(top_n)
         # PostgreSQL computes the columns of the skipped rows too, and locks these rows.
         elif self._only_reads() and not top_n.is_counted:
-            collector.locate_offset(top_n, plan.sql, [unique_keys(plan.tables[scan.table]) for scan in plan.scans])
+            keys = [unique_keys(plan.tables[scan.table]) for scan in plan.scans]
+            top_n = collector.locate_offset(top_n, plan.sql, keys)
+        self.amend(top_n=top_n)
 
     def _only_reads(self) -> bool:
         """Returns whether a SELECT has no effects, uses no sequence, and locks no rows."""
@@ -199,37 +206,34 @@ class GatherPlanner:
         reach.
         """
         entries = self._entries
-        plan = self.plan
-        tables = [entry for entry in closure(targets, entries.cascades) if entry.kind == EntryKind.TABLE]
-        plan.written = [self._table_index(table) for table in tables]
-        plan.references = []
-        for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
-            child, parent = (self._table_index(entries.by_name[name]) for name in key.depends_on[:2])
-            plan.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
-        if plan.references and plan.context.role_id != ADMIN:
-            self._hide_unreadable_keys()
+        role = self.plan.context.role_id
         roles = Roles(entries.table(ROLES_ENTRY))
-        plan.shown_keys = [
+        tables = [entry for entry in closure(targets, entries.cascades) if entry.kind == EntryKind.TABLE]
+        written = [self._table_index(table) for table in tables]
+        keys = {key.name: key for table in tables for key in entries.foreign_keys(table)}.values()
+        shown_keys = [
             (index or table).id
             for table in tables
             for index in [None, *entries.indexes(table)]
-            if roles.may_see_key(plan.context.role_id, table, index, entries.database)
+            if roles.may_see_key(role, table, index, entries.database)
         ]
+        self.amend(written=written, references=[self._reference(key, roles) for key in keys], shown_keys=shown_keys)
 
-    def _hide_unreadable_keys(self) -> None:
-        """Keeps the error of a foreign key from showing values that the role may not read."""
+    def _reference(self, key: TableDef, roles: Roles) -> ForeignKeyRef:
+        """Connects a foreign key with its tables. Its error will not show values that the role may not read."""
         entries = self._entries
         role = self.plan.context.role_id
-        roles = Roles(entries.table(ROLES_ENTRY))
-        for reference in self.plan.references:
-            child, parent = [
-                entries.by_name[self.plan.tables[position].table.name]
-                for position in (reference.child, reference.parent)
-            ]
-            reference.shows_child_key = roles.may_select(role, child, reference.detail.columns, entries.database)
-            reference.shows_parent_key = roles.may_select(
-                role, parent, reference.detail.parent_columns, entries.database
-            )
+        child, parent = [entries.by_name[name] for name in key.depends_on[:2]]
+        reference = ForeignKeyRef(
+            without_ddl(key), self._table_index(child), self._table_index(parent), key.may_have_orphans
+        )
+        if role == ADMIN:
+            return reference
+        return replace(
+            reference,
+            shows_child_key=roles.may_select(role, child, reference.detail.columns, entries.database),
+            shows_parent_key=roles.may_select(role, parent, reference.detail.parent_columns, entries.database),
+        )
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
         """Adds the sequences that the statement may use, with their numbers of draws (see `GatherPlan.sequences`).
@@ -250,7 +254,7 @@ class GatherPlanner:
         ids = [node["seqid"] for node in nodes if node[""] == "NEXTVALUEEXPR"] + [
             _id_in(name_argument) for name_argument in name_arguments
         ]
-        self.plan.sets_sequences = any(name == "setval" for name, _ in calls)
+        self.amend(sets_sequences=any(name == "setval" for name, _ in calls))
         if self.plan.sets_sequences and len(ids) > sum(name == "setval" for name, _ in calls):
             raise NotSupported("setval and nextval in one statement")
         nextvals = _nextval_calls(top, self._names)
@@ -259,11 +263,11 @@ class GatherPlanner:
             {entry.name: entry for entry in [*candidates, *self._sequences_of_actions()] if entry}.values()
         )
         counts = {entry.name: nextvals.count(id) for id in set(nextvals) if (entry := self._entry_of(id))}
-        self.plan.sequences += [
+        self.plan.sequences.extend(
             (without_ddl(sequence), counts.get(sequence.name, -1))
             for sequence in candidates
             if sequence and sequence.kind == EntryKind.SEQUENCE
-        ]
+        )
         if any(name in SEQUENCE_STATES for name, _ in calls):
             self.plan.sequences[:0] = [
                 (without_ddl(sequence), 0) for sequence in loaded if sequence.kind == EntryKind.SEQUENCE
@@ -280,9 +284,9 @@ class GatherPlanner:
         ids = certain_draws([target["expr"] for target in source["targetlist"] or ()], self._names)
         drawn = [entry.id for id in ids if (entry := self._entry_of(id))]
         if all(sequence.id in drawn and count < 0 for sequence, count in plan.sequences):
-            plan.draws_per_row = [drawn.count(sequence.id) for sequence, _ in plan.sequences]
+            self.amend(draws_per_row=[drawn.count(sequence.id) for sequence, _ in plan.sequences])
             lengths = [self._unnested_length(function["funcexpr"]) for function in source["functions"]]
-            plan.sequences = plan.sequences_for(max(lengths))
+            self.amend(sequences=self.plan.sequences_for(max(lengths)))
 
     def _unnested_length(self, call: Node) -> int:
         """Returns how many rows the call has at least: the first dimension of a constant array, or else 0."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 from nodes.sql import tree
 from nodes.sql.gather.lineage import JOINS, ColumnSource
 from nodes.sql.gather.scans import ScanCollector
-from nodes.sql.plan import GatherPlan, Recursion
+from nodes.sql.plan import Recursion
 from nodes.sql.schema import UUID
 from nodes.sql.tree import Node
 from nodes.sql.values import types
@@ -20,7 +20,7 @@ from nodes.sql.values import types
 _KEY_TYPES = (*types.INTEGERS, *types.TEXTS, UUID)
 
 
-def add_recursions(plan: GatherPlan, collector: ScanCollector) -> None:
+def add_recursions(collector: ScanCollector) -> None:
     """Sets the `recursion` of the plan's scans."""
     lineage = collector.lineage
     unions = [node for node, _ in collector.visited if node[""] == "RECURSIVEUNION"]
@@ -29,12 +29,10 @@ def add_recursions(plan: GatherPlan, collector: ScanCollector) -> None:
         for join in () if lineage.calls_with_effects([union]) else joins:
             for operand, partner in lineage.restricting_equalities(join):
                 for target in lineage.restrictable(join, operand, may_cast=False):
-                    _add(plan, collector, union, target, lineage.first_shown(join, partner))
+                    _add(collector, union, target, lineage.first_shown(join, partner))
 
 
-def _add(
-    plan: GatherPlan, collector: ScanCollector, union: Node, target: ColumnSource, partner: tuple[Node, int] | None
-) -> None:
+def _add(collector: ScanCollector, union: Node, target: ColumnSource, partner: tuple[Node, int] | None) -> None:
     """Restricts the column `target`, if its `partner` is a column of the `union` that gets its values in that way."""
     if partner is None or partner[0][""] != "WORKTABLESCAN" or partner[0]["wtParam"] != union["wtParam"]:
         return
@@ -45,4 +43,4 @@ def _add(
         return
     kinds = [lineage.tables[origin.scan].columns[origin.column].type for origin in (first, following, target)]
     if all(type in _KEY_TYPES and types.family(type) == types.family(kinds[0]) for type in kinds):
-        plan.scans[target.scan].recursion = Recursion(target.column, (first.scan, first.column), following.column)
+        collector.amend(target.scan, recursion=Recursion(target.column, (first.scan, first.column), following.column))

@@ -96,6 +96,10 @@ class ScanCollector:
     def __post_init__(self) -> None:
         self.lineage = Lineage(self.statement, self.names)
 
+    def amend(self, number: int, **fields: object) -> None:
+        """Replaces the scan `number` by a copy with these fields."""
+        self.scans[number] = replace(self.scans[number], **fields)
+
     def collect(self) -> None:
         """Fills `scans` from the whole plan, including the subplans to which no visited node refers."""
         self._visit(self.statement["planTree"], {})
@@ -112,7 +116,7 @@ class ScanCollector:
         for initial in node["initPlan"] or ():
             plan = self._visit_subplan(initial, params)
             if initial["subLinkType"] == SubLinkType.EXISTS_SUBLINK and self._is_unfiltered(plan):
-                self.scans[self.lineage.positions[id(plan)]].first_by = []
+                self.amend(self.lineage.positions[id(plan)], first_by=[])
             if initial["subLinkType"] in _VALUE_SUBLINKS:
                 origins = [self.lineage.origin(plan, target["expr"]) for target in plan["targetlist"]]
                 params = _bind_params(params, initial["setParam"], origins)
@@ -127,7 +131,7 @@ class ScanCollector:
                 self._visit(child, params)
         if node.get("resconstantqual") and id(node["lefttree"]) in self.lineage.positions:
             # PostgreSQL has moved the conditions without a column, such as `$1 > 0`, out of the scan's filter.
-            self.scans[self.lineage.positions[id(node["lefttree"])]].is_complete = False
+            self.amend(self.lineage.positions[id(node["lefttree"])], is_complete=False)
         if node[""] in JOINS and not self.lineage.has_effects_below(node):
             self._add_join(node)
         is_ungrouped_aggregate = node[""] == "AGG" and node["numCols"] == "0" and not node["groupingSets"]
@@ -158,50 +162,51 @@ class ScanCollector:
         if scanned is None:
             return
         table_number, table = scanned
-        scan = Scan(table_number, writes=int(rt_index) in tree.numbers(self.statement["resultRelations"]))
-        scan.row_mode = (
-            LockMode.NX if scan.writes and self.statement["commandType"] != CmdType.CMD_DELETE else LockMode.NONE
-        )
+        writes = int(rt_index) in tree.numbers(self.statement["resultRelations"])
+        keeps_key = writes and self.statement["commandType"] != CmdType.CMD_DELETE
+        scan = Scan(table_number, writes=writes, row_mode=LockMode.NX if keeps_key else LockMode.NONE)
         for mark in self.statement["rowMarks"] or ():
-            if mark["rti"] == rt_index and mark["strength"] != LockClauseStrength.LCS_NONE:
-                scan.has_row_mark = True
-                scan.is_key_share = mark["strength"] == LockClauseStrength.LCS_FORKEYSHARE and not scan.writes
-                scan.row_mode = (
-                    LockMode.NX if mark["strength"] == LockClauseStrength.LCS_FORNOKEYUPDATE else LockMode.NONE
+            if mark["rti"] == rt_index and (strength := mark["strength"]) != LockClauseStrength.LCS_NONE:
+                scan = replace(
+                    scan,
+                    has_row_mark=True,
+                    is_key_share=strength == LockClauseStrength.LCS_FORKEYSHARE and not scan.writes,
+                    row_mode=LockMode.NX if strength == LockClauseStrength.LCS_FORNOKEYUPDATE else LockMode.NONE,
+                    writes=scan.writes or strength in EXCLUSIVE_STRENGTHS,
+                    wait=WAITS[mark["waitPolicy"]],
                 )
-                scan.writes = scan.writes or mark["strength"] in EXCLUSIVE_STRENGTHS
-                scan.wait = WAITS[mark["waitPolicy"]]
         self.has_repeated_scans |= id(node) in self.lineage.positions
         self.lineage.positions[id(node)] = len(self.scans)
         self.scans.append(scan)
         self.lineage.tables.append(table)
         self.nodes.append(node)
         if node[""] == "SEQSCAN":
-            self._add_conditions(scan, len(self.scans) - 1, expressions.conjuncts(node["qual"]), params)
+            self.scans[-1] = self._with_conditions(
+                scan, len(self.scans) - 1, expressions.conjuncts(node["qual"]), params
+            )
 
     def scan_under(self, number: int, parts: list[Node], params: dict[str, ColumnSource]) -> Scan:
         """Returns a new scan with the table and the locks of the scan `number`, whose filter has these conjuncts."""
         given = self.scans[number]
         scan = Scan(given.table, writes=given.writes, wait=given.wait, row_mode=given.row_mode)
-        self._add_conditions(scan, number, parts, params)
-        return scan
+        return self._with_conditions(scan, number, parts, params)
 
-    def _add_conditions(self, scan: Scan, number: int, parts: list[Node], params: dict[str, ColumnSource]) -> None:
-        """Gives `scan` the conjuncts `parts`, whose variables are those of the scan `number`."""
+    def _with_conditions(self, scan: Scan, number: int, parts: list[Node], params: dict[str, ColumnSource]) -> Scan:
+        """Returns the new `scan` with the conjuncts `parts`, whose variables are those of the scan `number`."""
         node = self.nodes[number]
         scope = expressions.Scope(self.names, self.lineage.tables[number], self.parameters, node["scanrelid"])
-        scan.is_complete = True
+        is_complete = True
         for part in parts:
             bound_count = len(scan.equal) + len(scan.ranges)
             conjunct_count = len(scan.conjuncts)
             with suppress(expressions.Untranslatable):
                 self._add_parameter(scan, node, scope, part, params)
             with suppress(expressions.Untranslatable):
-                _add_filter(scan, scope, part)
+                scan = _with_filter(scan, scope, part)
             with suppress(expressions.Untranslatable):
                 self._add_folded(scan, node, scope, part, params)
             if len(scan.conjuncts) == conjunct_count:
-                scan.is_complete = False
+                is_complete = False
             elif len(scan.equal) + len(scan.ranges) > bound_count:
                 scan.restated.append(scan.conjuncts[-1])
             elif part[""] == "ROWCOMPAREEXPR":  # `(a, b) > (x, y)` implies `a >= x`
@@ -209,6 +214,7 @@ class ScanCollector:
                 _add_range(
                     scan, scope.translate(part["largs"][0]), f"{operator[0]}=", scope.translate(part["rargs"][0])
                 )
+        return replace(scan, is_complete=is_complete)
 
     def _add_parameter(
         self, scan: Scan, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]
@@ -251,7 +257,7 @@ class ScanCollector:
             parts = expressions.conjuncts(node["qual"])
             if parts:
                 scan.conjuncts.append(in_order([scope.translate(part).sql for part in parts]))
-                scan.has_like = any(_searches_with_like(scope, part) for part in parts)
+                self.amend(number, has_like=any(_searches_with_like(scope, part) for part in parts))
 
     # -- rule 2
 
@@ -311,23 +317,22 @@ class ScanCollector:
             return
         equal = self._folded_filter(target, folding)
         if is_list and value.get("paramkind") == ParamKind.PARAM_EXTERN:
-            equal.array = int(value["paramid"]) - 1
+            equal = replace(equal, array=int(value["paramid"]) - 1)
         elif is_list and "datum" in value:
-            equal.constants = tree.elements(TEXT, value["datum"])
+            equal = replace(equal, constants=tree.elements(TEXT, value["datum"]))
         else:
             items = [
                 scope.translate(_as_text(element)) for element in (value.get("elements") or () if is_list else [value])
             ]
             if not items or value.get("multidims") == "true" or any(item.uses_row for item in items):
                 return
-            equal.computed = expressions.shard_sql(", ".join([item.sql for item in items]))
+            equal = replace(equal, computed=expressions.shard_sql(", ".join([item.sql for item in items])))
         scan.equal.append(equal)
 
     def _link_folded(self, scan: Scan, target: ColumnSource, folding: str, source: ColumnSource | None) -> None:
         """Does what `_link` does, for columns that are compared under a folding."""
         if source is not None:
-            equal = self._folded_filter(target, folding)
-            equal.source = source.scan, source.column
+            equal = replace(self._folded_filter(target, folding), source=(source.scan, source.column))
             if types.family(self.lineage.tables[source.scan].columns[source.column].type) == types.family(equal.type):
                 scan.equal.append(equal)
 
@@ -356,7 +361,7 @@ class ScanCollector:
                 self.lineage.tables.append(self.lineage.tables[number])
                 self.nodes.append(self.nodes[number])
                 number = len(self.scans) - 1
-            self.scans[number].first_by = [key]
+            self.amend(number, first_by=[key])
             self.lineage.extremes[id(call)] = ColumnSource(number, key.column, may_restrict=False)
 
     def extreme_key(self, node: Node, call: Node) -> SortKey | None:
@@ -400,10 +405,11 @@ class ScanCollector:
                 feature = f"SKIP LOCKED in a statement that also reads other rows of {self.lineage.tables[number].name}"
                 raise NotSupported(f"{feature}: find the locked rows again by a unique key, or use two statements")
             self.covered.add(number)
-        # A scan that takes its values from a covered one takes them from `skipping` instead.
-        for equal in [equality for scan in self.scans for equality in scan.equal]:
-            if equal.source is not None and equal.source[0] in self.covered:
-                equal.source = (skipping, equal.source[1])
+        self.redirect(self.covered, skipping)
+
+    def redirect(self, covered: set[int], other: int) -> None:
+        """Lets the scans that take values from a `covered` one take them from the `other`, which has all its rows."""
+        self.scans[:] = [renumbered(scan, lambda source: other if source in covered else source) for scan in self.scans]
 
     def top_n_skip_locked(self, nodes: list[Node]) -> TopN | None:
         """Works like `top_n` for `LIMIT … SKIP LOCKED` anywhere in the plan, unless it depends on an outer row,
@@ -470,14 +476,14 @@ class ScanCollector:
             return None
         return expressions.shard_sql(", ".join(limits))
 
-    def locate_offset(self, top_n: TopN, sql: str, unique_keys: list[list[set[int]]]) -> None:
-        """Notes where the OFFSET of the statement `sql` can be lowered, if it only counts the sorted rows of a scan.
+    def locate_offset(self, top_n: TopN, sql: str, unique_keys: list[list[set[int]]]) -> TopN:
+        """Adds where the OFFSET of the statement `sql` can be lowered, if it only counts the sorted rows of a scan.
 
         `unique_keys` has the sets of columns that identify a row, for each scan.
         """
         top = self.statement["planTree"]
         if not (top["limitOffset"] and top_n.order) or self._shown_once(top["lefttree"], unique_keys) != top_n.scan:
-            return
+            return top_n
         offset = expressions.Scope(self.names, None, self.parameters).translate(top["limitOffset"])
         uses = [
             node
@@ -485,11 +491,12 @@ class ScanCollector:
             if node.get("paramkind") == ParamKind.PARAM_EXTERN and int(node["paramid"]) == offset.parameter + 1
         ]
         if len(uses) == 1:
-            top_n.offset_parameter = offset.parameter
+            top_n = replace(top_n, offset_parameter=offset.parameter)
         # Without a line comment, a number at the very end is no part of a comment, a string or a subquery.
         written = None if "--" in sql else _LAST_OFFSET.search(sql, max(0, len(sql) - 100))
         if written is not None and int(written[1]) == offset.constant != 0:
-            top_n.offset_start = written.start(1)
+            top_n = replace(top_n, offset_start=written.start(1))
+        return top_n
 
     def _shown_once(self, node: Node, unique_keys: list[list[set[int]]]) -> int:
         """Returns the scan of which `node` shows each row exactly once, or else -1. An outer join does that if it
@@ -514,17 +521,18 @@ class ScanCollector:
         is_unique = partner >= 0 and any(key <= columns for key in unique_keys[partner])
         return self._shown_once(node[SIDES[kept]], unique_keys) if is_unique else -1
 
-    def locate_key(self, top_n: TopN) -> None:
-        """Notes which columns of the result show the primary key of a scan's rows (see `TopN.shown_key`)."""
+    def locate_key(self, top_n: TopN) -> TopN:
+        """Adds which columns of the result show the primary key of a scan's rows (see `TopN.shown_key`)."""
         top = self.statement["planTree"]
         table = self.lineage.tables[top_n.scan]
         has_ties = top_n.is_full_order and not {key.column for key in top_n.order}.issuperset(table.primary_key)
         if has_ties and top["limitOffset"]:  # the OFFSET could hide another scan's row among the ties
-            return
+            return top_n
         shown = [self.lineage.origin(top, target["expr"]) for target in top["targetlist"] or () if _is_shown(target)]
         positions = {origin.column: at for at, origin in enumerate(shown) if origin and origin.scan == top_n.scan}
         if all(key in positions and table.columns[key].type in expressions.LISTED_TYPES for key in table.primary_key):
-            top_n.shown_key = [positions[key] for key in table.primary_key]
+            return replace(top_n, shown_key=[positions[key] for key in table.primary_key])
+        return top_n
 
     def stream(self) -> PagedScan | None:
         """Returns how the result can be split into pages, or None if it cannot.
@@ -731,14 +739,23 @@ def scan_of_write(query: Node, position: int, scope: expressions.Scope) -> Scan 
     scan = Scan(position, writes=True)
     try:
         for part in expressions.conjuncts(query["jointree"]["quals"]):
-            _add_filter(scan, scope, part)
+            scan = _with_filter(scan, scope, part)
     except expressions.Untranslatable:
         return None
     return scan
 
 
-def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
-    """Adds one conjunct of a scan's filter, and also records it as an equality or a range if it is one.
+def renumbered(scan: Scan, new_number: Callable[[int], int]) -> Scan:
+    """Returns the scan with other numbers for the scans from which its equalities take their values."""
+    equalities = [
+        equal if equal.source is None else replace(equal, source=(new_number(equal.source[0]), equal.source[1]))
+        for equal in scan.equal
+    ]
+    return replace(scan, equal=equalities)
+
+
+def _with_filter(scan: Scan, scope: expressions.Scope, part: Node) -> Scan:
+    """Adds one conjunct to a new scan's filter, and also records it as an equality or a range if it is one.
 
     A condition that can fail for some rows, such as `1 / x > 0`, stays with PostgreSQL. It may never evaluate that
     for these rows, so the shards must not report the error.
@@ -756,7 +773,8 @@ def _add_filter(scan: Scan, scope: expressions.Scope, part: Node) -> None:
                 scan.patterns.append(RangeFilter(text.compared, "~~", expressions.shard_sql(pattern.sql)))
     if not item.may_fail or _fails_for_all_rows(scope, part):
         scan.conjuncts.append(item.sql)
-        scan.has_like = scan.has_like or _searches_with_like(scope, part)
+        return replace(scan, has_like=scan.has_like or _searches_with_like(scope, part))
+    return scan
 
 
 def _add_range(scan: Scan, left: expressions.TypedExpr, operator: str, right: expressions.TypedExpr) -> None:
@@ -778,9 +796,7 @@ def equality_filter(operand: expressions.TypedExpr, values: list[expressions.Typ
     """Converts the result of `Scope.equality` to a filter."""
     equal = EqualityFilter(operand.compared, operand.type, operand.column)
     if values and values[0].is_list:
-        equal.array = values[0].parameter
-        return equal
-    equal.constants = [value.constant for value in values if value.constant is not expressions.NOT_CONSTANT]
-    if computed := [value.sql for value in values if value.constant is expressions.NOT_CONSTANT]:
-        equal.computed = expressions.shard_sql(", ".join(computed))
-    return equal
+        return replace(equal, array=values[0].parameter)
+    constants = [value.constant for value in values if value.constant is not expressions.NOT_CONSTANT]
+    computed = ", ".join([value.sql for value in values if value.constant is expressions.NOT_CONSTANT])
+    return replace(equal, constants=constants, computed=expressions.shard_sql(computed) if computed else None)

@@ -10,6 +10,8 @@ over the restrictions of the covered one.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.plan import GatherPlan, Scan
 
@@ -29,10 +31,14 @@ def cover_self_joins(plan: GatherPlan, collector: ScanCollector) -> None:
             has_searches = not scan.is_complete or any(union.scan == number for union in plan.unions)
             if other != number and other not in covered and not (is_mutual and has_searches):
                 if is_mutual:
-                    _take_over(remaining, scan)
-                _redirect(plan, number, other)
+                    plan.scans[other] = _taken_over(remaining, scan)
+                collector.redirect({number}, other)
+                equalities = plan.scans[other].equal
+                collector.amend(
+                    other, equal=[equal for equal in equalities if not equal.source or equal.source[0] != other]
+                )
                 covered.add(number)
-                plan.unions = [union for union in plan.unions if union.scan != number]
+                plan.unions[:] = [union for union in plan.unions if union.scan != number]
                 break
 
 
@@ -47,23 +53,16 @@ def _key_sources(plan: GatherPlan, scan: Scan) -> list[int]:
     ]
 
 
-def _take_over(remaining: Scan, scan: Scan) -> None:
-    remaining.equal = remaining.equal + [equal for equal in scan.equal if equal not in remaining.equal]
-    remaining.conjuncts = list(dict.fromkeys(remaining.conjuncts + scan.conjuncts))
-    remaining.restated = remaining.restated + scan.restated
-    remaining.ranges = remaining.ranges + scan.ranges
+def _taken_over(remaining: Scan, scan: Scan) -> Scan:
     # The engine searches an index by only one pair of bounds, which might be the wider one.
     bounded = {pattern.compared for pattern in remaining.patterns}
-    remaining.patterns = remaining.patterns + [pattern for pattern in scan.patterns if pattern.compared not in bounded]
-    remaining.has_like = remaining.has_like or scan.has_like
-    remaining.is_complete = remaining.is_complete and scan.is_complete
-
-
-def _redirect(plan: GatherPlan, covered: int, other: int) -> None:
-    """Lets the scans that take values from a covered one take them from the `other`, which has all its rows."""
-    for scan in plan.scans:
-        for equal in scan.equal:
-            if equal.source is not None and equal.source[0] == covered:
-                equal.source = (other, equal.source[1])
-    remaining = plan.scans[other]
-    remaining.equal = [equal for equal in remaining.equal if equal.source is None or equal.source[0] != other]
+    return replace(
+        remaining,
+        equal=remaining.equal + [equal for equal in scan.equal if equal not in remaining.equal],
+        conjuncts=list(dict.fromkeys(remaining.conjuncts + scan.conjuncts)),
+        restated=remaining.restated + scan.restated,
+        ranges=remaining.ranges + scan.ranges,
+        patterns=remaining.patterns + [pattern for pattern in scan.patterns if pattern.compared not in bounded],
+        has_like=remaining.has_like or scan.has_like,
+        is_complete=remaining.is_complete and scan.is_complete,
+    )

@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from nodes.sql import tree
 from nodes.sql.gather import indexes, tokens
 from nodes.sql.gather.estimates import key_expressions
@@ -240,12 +242,11 @@ def add_searches(plan: GatherPlan, lineage: Lineage, source: ExpressionSource) -
     nodes = tree.operations([lineage.statement["planTree"], lineage.statement["subplans"]])
     joins = [node for node in nodes if _is_inner_join(node) and not lineage.has_effects_below(node)]
     for node in nodes:
-        scan = (
-            plan.scans[lineage.positions[id(node)]] if node[""] == "SEQSCAN" and id(node) in lineage.positions else None
-        )
-        if scan is not None and plan.tables[scan.table] in searchable:
+        number = lineage.positions.get(id(node)) if node[""] == "SEQSCAN" else None
+        if number is not None and (stored := plan.tables[plan.scans[number].table]) in searchable:
             parts = _filter_of(node, joins)
-            scan.tokens = TokenSearchPlanner(plan.tables[scan.table], parts, lineage.names, source).plan()
+            tokens = TokenSearchPlanner(stored, parts, lineage.names, source).plan()
+            plan.scans[number] = replace(plan.scans[number], tokens=tokens)
 
 
 def needs_search(plan: GatherPlan) -> bool:

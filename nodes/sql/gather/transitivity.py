@@ -13,6 +13,8 @@ a division by their count.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.lineage import Lineage
 from nodes.sql.plan import EqualityFilter, GatherPlan
@@ -43,8 +45,9 @@ def add_implied_equalities(plan: GatherPlan, lineage: Lineage, nodes: list[Node]
                 implied = EqualityFilter(link.compared, link.type, link.column, *values)
                 if (equal.source is None or is_bypassed) and implied not in scan.equal + added:
                     added.append(implied)
-        scan.equal += sorted(added, key=lambda equal: equal.source is not None)[:MAX_IMPLIED]
-        scan.is_narrowed |= bool(added)
+        if added:
+            added = sorted(added, key=lambda equal: equal.source is not None)[:MAX_IMPLIED]
+            plan.scans[number] = replace(scan, equal=scan.equal + added, is_narrowed=True)
 
 
 def _equalities_of(given: list[list[EqualityFilter]], start: tuple[int, int], avoided: int) -> list[EqualityFilter]:

@@ -77,7 +77,7 @@ def add_unions(plan: GatherPlan, collector: ScanCollector) -> None:
         return
     for node, params in collector.visited:
         if not collector.lineage.has_effects_below(node):
-            plan.unions += _NodeUnions(plan, collector, node, params).find()[: MAX_UNIONS - len(plan.unions)]
+            plan.unions.extend(_NodeUnions(plan, collector, node, params).find()[: MAX_UNIONS - len(plan.unions)])
 
 
 class _NodeUnions:
@@ -152,9 +152,8 @@ class _NodeUnions:
             equalities = [by_expression[compared] for by_expression in listed]
             computed = ", ".join([equal.computed.current for equal in equalities if equal.computed is not None])
             constants = [value for equal in equalities for value in equal.constants]
-            united = replace(equalities[0], constants=constants)
-            united.computed = expressions.shard_sql(computed) if computed else None
-            scan.equal.append(united)
+            sql = expressions.shard_sql(computed) if computed else None
+            scan.equal.append(replace(equalities[0], constants=constants, computed=sql))
         return bool(common) and all(
             branch.is_complete
             and len(branch.restated) == len(branch.conjuncts)
@@ -234,7 +233,7 @@ class _NodeUnions:
             return []
         branch = self._collector.scan_under(number, own, self._params)
         scan = self._copy(number, own)
-        scan.equal += [equal for equal in branch.equal if equal.source is not None]
+        scan.equal.extend([equal for equal in branch.equal if equal.source is not None])
         # Another table may be small enough for a scan. But a scan of the target would leave nothing to gain.
         is_start = bool(branch.conjuncts or branch.equal) if number != self._target else self._is_narrower(scan)
         starts = self._steps_to(scan, {number, self._target})[0 if is_start else 1 :]

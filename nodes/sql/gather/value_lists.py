@@ -32,8 +32,7 @@ def add_value_lists(collector: ScanCollector) -> None:
             for target in lineage.restrictable(node, operand, may_cast=False):
                 scope = Scope(collector.names, lineage.tables[target.scan], collector.parameters, source="")
                 if (equal := _equality(scope, scope.column_at(target.column), *listed)) is not None:
-                    collector.scans[target.scan].equal.append(equal)
-                    collector.scans[target.scan].is_narrowed = True
+                    collector.amend(target.scan, equal=[*collector.scans[target.scan].equal, equal], is_narrowed=True)
 
 
 def _equality(scope: Scope, column: TypedExpr, node: Node, position: int) -> EqualityFilter | None:

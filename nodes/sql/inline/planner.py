@@ -61,6 +61,7 @@ class InlinePlanner:
     def __init__(
         self, query: Node, plan: GatherPlan, entry_of: Callable[[str], TableDef | None], names: OidResolver
     ) -> None:
+        self.draws_per_row = plan.draws_per_row  # `plan_insert` may find them
         self._query = query
         self._plan = plan
         self._entry_of = entry_of
@@ -201,7 +202,7 @@ class InlinePlanner:
             shard_sql(_short(sql)), len(value_lists), self._draws, sorted(indexed.sized), self._arrays
         )
         if not is_values:
-            self._plan.draws_per_row = counts
+            self.draws_per_row = counts
         return insert
 
     def _unnested(self, source: Node) -> list[Node]:
