@@ -39,6 +39,7 @@ from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import EntryKind, MaterializedViewDef, TableDef
 from nodes.sql.tree import CmdType, Node
 from txstore.errors import BadRequest, NotSupported, StoreError
+from txstore.protocol.effects import EffectKind
 
 MAX_CACHED_CHARACTERS = 100_000  # a longer plan is parsed anew each time; see `_parsed`
 # No seed decides what these functions of pgcrypto return.
@@ -405,11 +406,12 @@ class Dependencies:
         planner = self._planner
         result = self._outcome.result
         context = self._work.context
+        conflicting = self._conflicting_tables()
         if versions is None:
-            for at in self._conflicting_tables():
+            for at in conflicting:
                 planner.add_table(at, self._recorder.readings_before_writes or 0)
             return
-        plan = replace(self._plan, resolves_conflicts=True)
+        plan = self._plan
         reads = list[ReadPlan]()
         for number, (at, new) in enumerate(versions.items()):
             stored = plan.tables[at]
@@ -421,13 +423,23 @@ class Dependencies:
             deltas[stored.table.id].added = [
                 version.row for version in new if rows.key_of(stored.table, version.row) not in keys
             ]
-            reads += changes.conflict_reads(context, plan, stored, deltas)
+            must_see = at in conflicting or self._would_show_going_on()
+            reads += changes.conflict_reads(context, replace(plan, resolves_conflicts=must_see), stored, deltas)
         for reference in self._discovery.exact_references(plan) if result.error else ():
             child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
             wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}
             reads.append(parent.find(context, [key for key in wanted if None not in key]))
         result.dependent_reads = [read for read in reads if read.parts]
         result.needed_tables = set()
+
+    def _would_show_going_on(self) -> bool:
+        """Returns whether the caller could tell that the run has gone on after a duplicate, at which it had to stop."""
+        outcome = self._outcome
+        has_effects = any(effect.kind != EffectKind.NEXTVAL for effect in outcome.result.effects)
+        has_output = outcome.result.error is not None or bool(outcome.notices) or has_effects
+        return (
+            has_output or outcome.may_catch_lock_errors or self._discovery.is_guarded or self._guard.has_withheld_rows
+        )
 
     def _add_volatile_reads(self) -> None:
         """Notes the tables whose later changes a cursor with this statement would see in PostgreSQL."""

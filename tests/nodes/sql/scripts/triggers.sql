@@ -19,3 +19,10 @@ TABLE account
 DELETE FROM account WHERE id = 9
 TABLE leg
 TABLE audit
+CREATE TABLE closing (account INT PRIMARY KEY)
+CREATE FUNCTION close() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO closing VALUES (NEW.id); PERFORM 1 / NEW.balance; RETURN NULL; END $$
+CREATE TRIGGER close AFTER UPDATE ON account FOR EACH ROW EXECUTE FUNCTION close()
+UPDATE account SET balance = 1 WHERE id = 4
+UPDATE account SET balance = 2 WHERE id = 4 -- fails
+UPDATE account SET balance = 0 WHERE id = 4 -- fails
+SELECT balance, (SELECT count(*) FROM closing) FROM account WHERE id = 4
