@@ -39,9 +39,8 @@ from nodes.gateway.execution.ddl.schema_txn import CATALOG_WAIT_TICKS, wait_for_
 from nodes.gateway.execution.effects import has_last_writes
 from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.multi_step import CANCELLED, commit_steps, refuse_if_outdated
-from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.transactional_ddl import TransactionalDdl
+from nodes.gateway.execution.transactional_ddl import TransactionalDdl, replay
 from nodes.gateway.failures.errors import GatewayCause, txn_timed_out
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after

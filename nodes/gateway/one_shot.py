@@ -39,12 +39,11 @@ from nodes.gateway.execution.ddl.schema_txn import wait_for_catalog
 from nodes.gateway.execution.effects import add_sequence_effects, extended
 from nodes.gateway.execution.executor import StatementRun
 from nodes.gateway.execution.multi_step import attempt_in_steps
-from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.request_snapshot import RequestSnapshot, read_only_error
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows
-from nodes.gateway.execution.transactional_ddl import TransactionalDdl
+from nodes.gateway.execution.transactional_ddl import TransactionalDdl, replay
 from nodes.gateway.failures.errors import GatewayCause, StalePlan, is_fenced
 from nodes.gateway.failures.restarts import in_pages
 from nodes.gateway.statistics.loops import LoopFinder

@@ -14,6 +14,7 @@ from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import NO_SEED, RandomSeed
 
 STOPPED = "stopped_statement"  # an error carries it from the worker to the session, within one node
+FIRES_TRIGGERS = "fires_triggers"  # the error of a TRUNCATE has this detail if it must run as code
 
 
 class SelectWrites(BadRequest):

@@ -108,8 +108,9 @@ class CodeRunner:
         self._bound.outcome.discovered = self._gathered
         self._writer = writer = execution.reads.access.writer
         modes = {} if writer is None else writer.modes
+        may_write = self._bound.is_explained or not self._bound.reads_only
         self._discovery = Discovery(
-            self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only, failures
+            self._bound.kind == PlanKind.BLOCK, modes, events, FIRST_TIMEOUT_MS, may_write, failures
         )
         self._discovery.log_directory = f"{self._rows.directory}log"
         if failures:

@@ -7,7 +7,7 @@ backfills and checks of privileges. In between, it writes the rows and the seque
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
 from itertools import groupby
@@ -16,10 +16,10 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.gateway.execution.access import NO_OP, across_splits
+from nodes.gateway.execution.ddl.schema_txn import SchemaTxn
 from nodes.gateway.execution.moving import find_rows
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
 from nodes.gateway.execution.supply_loop import evaluate
-from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
@@ -47,33 +47,27 @@ _ROWS_SAVEPOINT = "replayed rows".ljust(64)
 _OF_OWN_TEXT = ("position", STOPPED)
 
 
-async def replay(
-    begin_ddl: Callable[[], TransactionalDdl], statement: Statement, recording: Recording, now_us: int, deadline: int
-) -> list[Effect] | ReplayFailure:
-    """Takes the steps that the code of `statement` has recorded, in the transaction of `begin_ddl()`.
+class Replayer:
+    """Takes the steps that the code of `statement` has recorded, in the transaction `txn`.
 
-    Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
-    back to a savepoint. If a handler of the code may catch that error, it undoes the steps and returns it instead.
+    `change` makes one schema change of the statements that it gets.
     """
-    ddl = begin_ddl()
-    try:
-        return await _Replay(ddl, statement, recording, now_us, deadline).run()
-    except StalePlan:
-        raise table_changed() from None
-    finally:
-        ddl.gateway.spool.delete(recording.directory)
-
-
-class _Replay:
-    """Takes the steps of one recording."""
 
     def __init__(
-        self, ddl: TransactionalDdl, statement: Statement, recording: Recording, now_us: int, deadline: int
+        self,
+        txn: SchemaTxn,
+        change: Callable[[list[Statement]], Awaitable[object]],
+        statement: Statement,
+        recording: Recording,
+        now_us: int,
+        deadline: int,
     ) -> None:
         assert recording.statement is not None, "the gateway has completed the recording"
-        self._ddl = ddl
-        self._access = ddl.access
-        self._host = ddl.gateway.host
+        self._txn = txn
+        self._change = change
+        self._access = txn.access
+        self._gateway = txn.gateway
+        self._host = txn.gateway.host
         self._recording = recording
         self._gathered = recording.statement
         self._now_us = now_us
@@ -87,6 +81,19 @@ class _Replay:
         self._effects: list[Effect] = []
 
     async def run(self) -> list[Effect] | ReplayFailure:
+        """Returns the effects for the session that the code's own run has left out.
+
+        After an error, the transaction must go back to a savepoint. If a handler of the code may catch that error, it
+        undoes the steps and returns it instead.
+        """
+        try:
+            return await self._run()
+        except StalePlan:
+            raise table_changed() from None
+        finally:
+            self._gateway.spool.delete(self._recording.directory)
+
+    async def _run(self) -> list[Effect] | ReplayFailure:
         access = self._access
         recording = self._recording
         access.session.lock_timeout_ms = self._plain.lock_timeout_ms
@@ -118,10 +125,10 @@ class _Replay:
 
     async def _take_sequences(self) -> bool:
         """Locks the sequences that the run has set. Returns whether nobody has drawn from them since it read them."""
-        sequences = self._ddl.txn.sequences
+        sequences = self._txn.sequences
         are_unchanged = True
         for sequence, found in self._recording.found:
-            await self._ddl.txn.lock_sequence(sequence, NO_OP, self._deadline)
+            await self._txn.lock_sequence(sequence, NO_OP, self._deadline)
             are_unchanged &= found == await sequences.take(sequence, 0, self._deadline, 0)
         return are_unchanged
 
@@ -137,21 +144,27 @@ class _Replay:
                 await self._access.with_verified_errors(across_splits(self._host, writing), self._deadline)
 
     async def _run_ddl(self, batch: list[Replayed]) -> None:
-        ddl = self._ddl
         self._running = batch[0]
-        statements = [replace(self._plain, sql=step.sql, context=step.context, times=step.times) for step in batch]
-        planned = await ddl.gateway.statements.plan(
-            statements, self._now_us, ddl.user, self._deadline, 0, ddl.access.catalog
+        statements = list(map(self._statement_of, batch))
+        planned = await self._gateway.statements.plan(
+            statements, self._now_us, self._txn.user, self._deadline, 0, self._access.catalog
         )
-        refuse_locks_on_system_tables(planned, ddl.user)
+        refuse_locks_on_system_tables(planned, self._txn.user)
         if any(bound.kind != PlanKind.DDL for bound in planned):
             raise NotSupported(f"this command in a function or a DO block ({batch[0].sql:.200}): send it by itself")
-        await ddl.replay(statements, self._now_us, self._deadline)
+        await self._change(statements)
         self._running = None
+
+    def _statement_of(self, step: Replayed) -> Statement:
+        statement = replace(self._plain, sql=step.sql, context=step.context, times=step.times)
+        if step.settings:
+            session = msgspec.json.decode(statement.session or "{}") | {"settings": step.settings}
+            statement.session = msgspec.json.encode(session).decode()
+        return statement
 
     async def _write(self, steps: list[Step]) -> None:
         """Writes the changes between two DDL statements, and checks their constraints."""
-        reads = ShardReads(self._ddl.gateway.statements, self._access, self._ddl.user, self._deadline)
+        reads = ShardReads(self._gateway.statements, self._access, self._txn.user, self._deadline)
         checks: list[ConstraintCheck] = []
         with self._access.atomic(_ROWS_SAVEPOINT):
             for step in steps:
@@ -180,7 +193,7 @@ class _Replay:
             matches: list[Matches] = []
             if stored.table.has_hidden_key and not changed.is_replaced:
                 matches = await find_rows(reads, await reads.compute(SearchChanged(for_update, stored, file)))
-            seed = self._ddl.gateway.statements.seed()
+            seed = self._gateway.statements.seed()
             task = WriteChanges(context, gathered, changed, file, roles, matches, seed, layer)
             outcome: GatherResult = await evaluate(reads, task)
             await reads.write(outcome.steps)
@@ -192,10 +205,10 @@ class _Replay:
 
     async def _set_sequence(self, changed: ChangedSequence) -> None:
         """Sets a sequence that the transaction has created or locked."""
-        sequence = self._ddl.txn.catalog.table(changed.name)
+        sequence = self._txn.catalog.table(changed.name)
         if sequence is None or sequence.kind != EntryKind.SEQUENCE or sequence.id not in self._access.sequences:
             raise other_object(changed.name)
-        await self._ddl.txn.sequences.set(sequence, changed.state, None, self._deadline, 0)
+        await self._txn.sequences.set(sequence, changed.state, None, self._deadline, 0)
         if changed.state.is_called:
             kind = EffectKind.NEXTVAL if changed.is_last else EffectKind.SETVAL
             self._effects.append(Effect(kind, str(sequence.first_id or sequence.id), str(changed.state.last_value)))

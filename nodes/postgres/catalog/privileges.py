@@ -32,9 +32,13 @@ OWNED_KINDS = {
 }
 
 
+def json_text(value: object) -> str:
+    return msgspec.json.encode(value).decode()
+
+
 def as_json(value: object) -> str:
     """Returns an SQL literal with the value as JSON."""
-    return quote_literal(msgspec.json.encode(value).decode())
+    return quote_literal(json_text(value))
 
 
 def set_roles_sql(roles: Roles) -> str:

@@ -621,6 +621,7 @@ def _error_of(result: Result, routines: Container[str] = (), store_database: str
         detail["position"] = int(position)
     if sandbox.user_frames(field(DiagnosticField.CONTEXT)):
         detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
+        detail["where"] = truncate_message(sandbox.as_written(field(DiagnosticField.CONTEXT)))
     if sqlstate == "55P03" and sandbox.is_raised_by_store(field(DiagnosticField.CONTEXT)):
         return LockNotAvailable(message)
     # Nothing cancels a statement of the embedded server but its own timeout.

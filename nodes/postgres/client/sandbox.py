@@ -30,6 +30,11 @@ _SQL_FRAME = re.compile(r'^SQL function "(?!txstore_).{1,63}?" (?:statement|duri
 _ROUTINE = re.compile(
     r'^(?=(?:PL/pgSQL function (?:\w+\.|(?:"[^"]*")+\.)?|SQL function )(?:"([^"]{0,63})|(\w+)))', re.M
 )
+# These are the calls around the DDL of code (setup/44-dynamic.sql).
+_RECORDING = re.compile(
+    r"SELECT WHERE pg_catalog\.txstore_record\((?:E?'(?:[^']|'')*+'(?:, )?){2}\); ?"
+    r"| ?\n;SELECT FROM pg_catalog\.generate_series\(1, pg_catalog\.txstore_checkpoint\(\)\)"
+)
 # These match parts of a tree.
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
@@ -63,6 +68,11 @@ def routines_in(stack: str) -> set[str]:
     return {quoted or plain for quoted, plain in _ROUTINE.findall(stack)}
 
 
+def as_written(stack: str) -> str:
+    """Returns a stack for a user, without the calls that we have added to its DDL."""
+    return _RECORDING.sub("", stack)
+
+
 def is_raised_by(function: str, stack: str) -> bool:
     """Returns whether a message comes from this function of ours. Code cannot forge the first line of a stack."""
     return stack.startswith(f"PL/pgSQL function {function}(")
@@ -81,6 +91,12 @@ def utility_of(tree: str) -> str:
 def relations_in(tree: str) -> list[str]:
     """Returns the ids of the users' tables, views and sequences in a tree."""
     return [id for id in _RELATION.findall(tree) if int(id) >= FIRST_USER_ID]
+
+
+def refused_keyword(tree: str) -> str:
+    """Returns the refusal of a keyword that would describe the embedded server, or "" if the tree has none."""
+    feature = "a keyword such as CURRENT_TIMESTAMP at this place in code: use a function such as now()"
+    return feature if _KEYWORD.search(tree) else ""
 
 
 class Sandbox:
@@ -109,9 +125,7 @@ class Sandbox:
         # The only utility statement that code may always run is a CALL of a user's procedure.
         if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
             return self._on_utility(utility, stack)
-        if _KEYWORD.search(tree):
-            return "a keyword such as CURRENT_TIMESTAMP at this place in code: use a function such as now()"
-        return self._on_query(tree, stack)
+        return refused_keyword(tree) or self._on_query(tree, stack)
 
     def on_refusal(self, feature: str, stack: str) -> str:
         """Judges the notice that a function of ours is about to refuse `feature` with an error. Within code, a handler
@@ -126,7 +140,7 @@ class Sandbox:
 
     def _on_utility(self, utility: str, stack: str) -> str:
         """Judges a utility statement within code. `utility` is the type of its node."""
-        statement = stack.partition("\nPL/pgSQL function ")[0]
+        statement = as_written(stack).partition("\nPL/pgSQL function ")[0]
         return _NAMES.get(utility) or f"this command in a function or a DO block ({statement:.200}): send it by itself"
 
     def _on_query(self, tree: str, stack: str) -> str:
@@ -134,8 +148,8 @@ class Sandbox:
         if not relations_in(tree) and not _WRITE.search(tree):
             return ""
         return (
-            "a function that uses tables or sequences in an index, a generated column, a schema change or TRUNCATE:"
-            " add a CHECK as NOT VALID, fill a column with UPDATE, or use DELETE"
+            "a function that uses tables or sequences in an index, a generated column or a schema change:"
+            " add a CHECK as NOT VALID, or fill a column with UPDATE"
         )
 
 

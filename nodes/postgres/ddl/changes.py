@@ -74,6 +74,7 @@ from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.interruptions import FIRES_TRIGGERS
 from nodes.sql.privileges import PUBLIC_DROPPED
 from nodes.sql.routines import names_in
 from nodes.sql.schema import (
@@ -180,6 +181,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 # If other objects depend on a dropped one, the error should list them all, so the keys are loaded too.
                 if error.info.sqlstate != "2BP01":
                     raise
+        elif self._fires_triggers(database, identifiers):
+            raise NotSupported("TRUNCATE of a table with triggers at this place", detail={FIRES_TRIGGERS: True})
         elif self.request.may_delete and (tables := self._truncated(database, identifiers)):
             return plan_truncation(self.request, database.entries, tables)
         try:
@@ -187,6 +190,14 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         except NeedsForeignKeys as error:  # only a broken one can still be missing
             database.refuse_broken(error.omitted)
             raise
+
+    def _fires_triggers(self, database: EmbeddedDatabase, identifiers: set[str]) -> bool:
+        """Returns whether a TRUNCATE may have triggers to fire, which `run_ddl` never does."""
+        request = self.request
+        if request.is_replayed or request.is_restore or request.context.is_mover or not database.entries.has_code:
+            return False
+        affected = load_affected(database, identifiers)
+        return any(entry.kind == EntryKind.TRIGGER and " TRUNCATE ON " in entry.script for entry in affected)
 
     def _truncated(self, database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
         """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""
@@ -469,6 +480,8 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         if switch is not None:
             stmt = stmt.edited(switch.edits)
         grants.prepare(database, stmt.sql)
+        if mutes_triggers := database.entries.has_code and is_truncate(sql):
+            database.connection.run("CALL txstore_mute(NULL, false)")
         enter(database, times)
         if syntax_of(sql).keeps_search_path:
             _use_written_path(database)
@@ -479,6 +492,8 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
             database.connection.execute(stmt.sql, [None] * creation.parameter_count)
         switched_table = switch and switch.table_id(database.connection)
         leave(database, times)
+        if mutes_triggers:
+            database.connection.run("CALL txstore_unmute()")
         if switch and switched_table:
             database.connection.run(f"CALL txstore_switch_keys({switched_table}, {switch.disables})")
         refuse_physical_conversion(stmt.sql)
@@ -492,16 +507,16 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
 
 def _use_written_path(database: EmbeddedDatabase) -> None:
     """Sets the search path as the client has written it, for a SET search_path FROM CURRENT. That must store "$user",
-    for which the context has the name of the role.
+    for which the context has the name of the role, and must not store the name of the temporary schema.
     """
     context = database.context
-    if context.temp_schema:
-        raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
     ((path, role),) = database.connection.rows("SELECT pg_catalog.current_setting('search_path'), CURRENT_USER")
     written = database_commands.schemas_in(path)
-    resolved = database_commands.resolve_search_path(path, role)
-    if "$user" in written and resolved == context.search_path:  # code may have another path than its session
-        database.connection.run(f"SET LOCAL search_path = {', '.join(map(quote, written))}")
+    resolved = [schema for schema in database_commands.resolve_search_path(path, role) if schema != "pg_temp"]
+    lasting = [schema for schema in context.search_path if schema != context.temp_schema]
+    if "$user" in written or context.temp_schema:
+        stored = written if resolved == lasting else lasting  # code may have another path than its session
+        database.connection.run(f"SET LOCAL search_path = {', '.join(map(quote, stored)) or quote_literal('')}")
 
 
 class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):

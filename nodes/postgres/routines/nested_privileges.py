@@ -13,14 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import msgspec
-
 from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.privileges import as_json
 from nodes.postgres.routines.recorder import Recorder, has_scan
 from nodes.sql import tree
 from nodes.sql.schema import EntryKind
 from nodes.sql.tree import CmdType, Node, RTEKind
-from txstore.protocol.quoting import quote_literal
 
 
 class NestedPrivileges:
@@ -81,7 +79,7 @@ class NestedPrivileges:
         ]
         if not wanted:
             return {}
-        query = f"SELECT * FROM txstore_denied({quote_literal(msgspec.json.encode(wanted).decode())})"
+        query = f"SELECT * FROM txstore_denied({as_json(wanted)})"
         rows = self._database.derived(
             (NestedPrivileges, query), lambda: self._database.connection.rows(query), len(query)
         )

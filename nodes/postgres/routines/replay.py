@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from nodes.postgres.catalog.bodies import SCHEMA_CHANGES
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import as_json
-from nodes.postgres.client.sandbox import PARSED, is_raised_by, routines_in, user_frames, utility_of
+from nodes.postgres.client.sandbox import PARSED, is_raised_by, refused_keyword, routines_in, user_frames, utility_of
 from nodes.postgres.ddl.grants import is_on_database
 from nodes.postgres.loader import OWN_ROLE_SQL
 from nodes.postgres.routines.recorder import Recorder
@@ -54,6 +54,7 @@ class Replayed(msgspec.Struct, array_like=True, tag="ddl"):
     sql: str
     context: StatementContext
     times: TimeSettings
+    settings: dict[str, object]  # those that `current_setting` shows, if the code has changed any
     record: RecordId
 
 
@@ -80,6 +81,7 @@ class _Record(msgspec.Struct):
     role: str
     search_path: str
     styles: dict[str, str]  # the time settings and thresholds; see `txstore_styles`
+    settings: dict[str, object] | None  # as in `Statement.session`
     has_run: bool = False
     has_variables: bool = False
 
@@ -143,7 +145,9 @@ class ReplayRecorder(Recorder):
             return "creating a temporary object in a function or a DO block: create it before"
         if title == PARSED and utility == _FILLS_TABLE and (record := self._running.get(user_frames(stack))):
             record.has_variables = "{PARAM :paramkind 0 " in tree
-        return super().on_tree(title, tree, stack)
+        # Only a plan shows the keywords in the definitions that the code has made.
+        refusal = refused_keyword(tree) if title != PARSED and self.changes_schema else ""
+        return super().on_tree(title, tree, stack) or refusal
 
     def _on_plan(self, tree: str, stack: str) -> None:
         # This is the query with which PostgreSQL validates a new foreign key.
@@ -209,7 +213,8 @@ class ReplayRecorder(Recorder):
         (tokens,) = split_statements(record.sql)
         id = RecordId(number, md5(record.sql.encode(), usedforsecurity=False).hexdigest())
         sql = record.sql[tokens[0].start : tokens[-1].end]
-        return Replayed(sql, self._context_of(record), self._times_of(record), id), record.has_variables
+        settings = (record.settings or {}) if self._database.connection.effects else {}
+        return Replayed(sql, self._context_of(record), self._times_of(record), settings, id), record.has_variables
 
     def _context_of(self, record: _Record) -> StatementContext:
         """Returns the context for replaying a statement. Raises NotSupported if its role is unknown."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 import time
 from collections.abc import Mapping
@@ -14,7 +13,7 @@ from msgspec.structs import replace
 from nodes.postgres import loader
 from nodes.postgres.catalog.objects import ObjectNames
 from nodes.postgres.catalog.oids import id_array
-from nodes.postgres.catalog.privileges import as_json
+from nodes.postgres.catalog.privileges import as_json, json_text
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import Result, missing_function, texts
 from nodes.postgres.client.prepared import Command, commands_of
@@ -31,7 +30,7 @@ from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups
 from nodes.postgres.routines.reach import load_reach
 from nodes.postgres.routines.recorder import EventRecorder, Recorder
 from nodes.postgres.routines.refreshing import compare_refreshed, refuse_unauthorized_refresh
-from nodes.postgres.routines.replay import Replayed, ReplayRecorder, is_alter
+from nodes.postgres.routines.replay import ReplayRecorder
 from nodes.postgres.routines.versions import install_checks
 from nodes.postgres.session.context import enter_sql, leave_sql
 from nodes.sql import routines, sequences
@@ -45,15 +44,12 @@ from nodes.sql.schema import ConstraintTiming, EntryKind, TableDef
 from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import EffectKind
 from txstore.protocol.limits import MAX_ROW_BYTES
-from txstore.protocol.quoting import quote_literal
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 # These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
-_REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
 _DISCARD_PLANS = Command("DISCARD PLANS")
-_READS_SETTINGS = re.compile(r"\b(current_setting|pg_settings|pg_show_all_settings)\b", re.I)
 
 
 class CodeRun(Evaluation):
@@ -129,7 +125,7 @@ class CodeRun(Evaluation):
         self._code = reach.code
         if any(map(database.needs_loading, entries)):
             database.load(entries)
-        if reach.may_run_ddl and not discovery.events and not self._work.is_dry_run:
+        if reach.may_run_ddl and not discovery.events:
             database.is_changing = True
             has_rows = self._is_large or any(self._rows)
             self._recorder = ReplayRecorder(database, discovery.is_replayed, has_rows, plan.times)
@@ -201,7 +197,7 @@ class CodeRun(Evaluation):
         discovery = self._discovery
         script = []
         if events := [(self._ids[event.trigger], event.role, event.old, event.new) for event in discovery.events]:
-            encoded = quote_literal(msgspec.json.encode(events).decode())
+            encoded = as_json(events)
             script.append(f"CALL txstore_queue_events({id_array(list({id for id, _, _, _ in events}))}, {encoded})")
         if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
             script.append(f"CALL txstore_make_immediate({id_array(immediate)})")
@@ -225,9 +221,9 @@ class CodeRun(Evaluation):
         if reuses_plans and self._uses_indexes:  # a table may grow long after its plan was made
             settings["enable_seqscan"] = "off"
         settings["statement_timeout"] = str(discovery.timeout_ms)
-        settings["txstore.table_locks"] = _json(discovery.table_locks)
+        settings["txstore.table_locks"] = json_text(discovery.table_locks)
         if discovery.lock_errors is not None:
-            settings["txstore.lock_errors"] = _json(discovery.lock_errors)
+            settings["txstore.lock_errors"] = json_text(discovery.lock_errors)
         if discovery.is_guarded:
             settings["txstore.salt"] = secrets.token_hex()
         return settings | {"debug_print_plan": "on"}
@@ -258,19 +254,7 @@ class CodeRun(Evaluation):
         for name in [effect.name for effect in result.effects if effect.kind == EffectKind.SET_LOCAL]:
             if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
                 raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
-        assigned = [effect.name for effect in result.effects if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL)]
-        if self._outcome.recording and not all(map(_REPLAYABLE_SETTING.fullmatch, assigned)):
-            self._refuse_reading_settings(self._outcome.recording)
         return result
-
-    def _refuse_reading_settings(self, recording: Recording) -> None:
-        """Raises NotSupported if the replay may call current_setting, which shows it none of the code's changes. An
-        ALTER evaluates definitions on the stored rows.
-        """
-        scripts = [step.sql for step in recording.steps if isinstance(step, Replayed)]
-        entries = self._database.entries.by_name.values()
-        if any(map(is_alter, scripts)) and any(map(_READS_SETTINGS.search, scripts + [e.script for e in entries])):
-            raise NotSupported("set_config and current_setting beside an ALTER in code: use SET before it")
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
@@ -300,7 +284,8 @@ class CodeRun(Evaluation):
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
-            self._outcome.recording = self._recording(self._recorder) if discovery.is_replayed else None
+            if discovery.is_replayed and not self._work.is_dry_run:
+                self._outcome.recording = self._recording(self._recorder)
         elif self._deferred and self._written:
             self._outcome.events = self._captured_events(self._deferred, self._database.objects.by_id())
         return result
@@ -499,8 +484,4 @@ class ExternalCodeRun(CodeRun, ExternalEvaluation):
 
 def _set_local(settings: Mapping[str, str | None]) -> Command:
     """Returns the command that changes these settings in their order. None stands for a default."""
-    return Command("CALL pg_catalog.txstore_set_local($1)", (_json(list(settings.items())),))
-
-
-def _json(value: object) -> str:
-    return msgspec.json.encode(value).decode()
+    return Command("CALL pg_catalog.txstore_set_local($1)", (json_text(list(settings.items())),))

@@ -204,7 +204,8 @@ CREATE FUNCTION pg_catalog.txstore_record(statement text, executed text) RETURNS
 DECLARE number pg_catalog.int8 := pg_catalog.txstore_log_ddl(statement); BEGIN
     IF number IS NOT NULL THEN
         RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(number, statement, executed,
-            CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles());
+            CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles(),
+            pg_catalog.txstore_session() OPERATOR(pg_catalog.->) 'settings'::pg_catalog.text);
     END IF;
     RETURN false;
 END $$;

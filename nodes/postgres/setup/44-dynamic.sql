@@ -3,10 +3,10 @@
 
 -- Splits a text into tokens, which include spaces and comments. A regular expression cannot find the end of a dollar
 -- quote, a nested comment or a continued string with escapes. So such a token first has the whole rest of the text, and
--- the search begins again after a dollar quote.
+-- the search begins again after a dollar quote or a comment.
 CREATE FUNCTION pg_catalog.txstore_tokens(script text) RETURNS text[] IMMUTABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $body$
-DECLARE tokens text[] := '{}'; rest text COLLATE "C" := script; tag text COLLATE "C"; size int; BEGIN
+DECLARE tokens text[] := '{}'; rest text COLLATE "C" := script; tag text COLLATE "C"; size int; depth int; BEGIN
     WHILE rest <> '' LOOP
         tokens := tokens || ARRAY(SELECT token[1] FROM regexp_matches(rest, $r$(?xi)
             \s+ | --[^\n\r]* | /\*(?:[^*]|\*+[^*/])*(?:\*+/|/\*.*) | "(?:[^"]|"")*" | '(?:[^']|'')*'
@@ -15,6 +15,15 @@ DECLARE tokens text[] := '{}'; rest text COLLATE "C" := script; tag text COLLATE
         rest := tokens[cardinality(tokens)];
         tag := substring(rest FROM '^\$[^$]*\$');
         size := nullif(strpos(substr(rest, length(tag) + 1), tag), 0) + 2 * length(tag) - 1;
+        IF starts_with(rest, '/*') THEN
+            size := 0;
+            depth := 0;
+            LOOP
+                size := nullif(regexp_instr(rest, '/\*|\*/', size + 1), 0) + 1;
+                depth := depth + CASE substr(rest, size, 1) WHEN '*' THEN 1 ELSE -1 END;
+                EXIT WHEN size IS NULL OR depth = 0;
+            END LOOP;
+        END IF;
         EXIT WHEN size IS NULL;
         tokens[cardinality(tokens)] := left(rest, size);
         rest := substr(rest, size + 1);
@@ -33,9 +42,10 @@ CREATE FUNCTION pg_catalog.txstore_with_calls(tokens text[]) RETURNS text IMMUTA
             lead(lower(token), 1, '') OVER (ORDER BY n) AS after FROM numbered WHERE token !~ '^(\s|--|/\*)'),
         calls AS (SELECT n, format('"%s"%s', word, CASE WHEN after <> '(' THEN '()' END) AS call FROM words
             WHERE word ~ '^(current_(timestamp|date|time|catalog)|localtime(stamp)?|session_user)$' AND before NOT IN ('as', '.')
+                AND (before, word) <> ('to', 'session_user')
                 AND (after !~ '^([,)]|from|into|where|union|intersect|except|order|limit|)$' OR before ~ (
-                    '^([-+*/<>=~!@#%^&|`?(\[,:]|all|and|between|both|by|default|distinct|else|from|having|in|on|or|returning'
-                    '|select|symmetric|to|zone)$')))
+                    '^([-+*/<>=~!@#%^&|`?(\[,:]|all|and|between|both|by|default|distinct|else|from|having|in|on|or|return'
+                    '|returning|select|symmetric|to|using|zone)$')))
     SELECT string_agg(coalesce(call, token), '' ORDER BY n) FROM (
         SELECT n, max(token) AS token, max(call) AS call
         FROM (SELECT n, token, NULL FROM numbered UNION ALL SELECT n, NULL, call FROM calls) AS both_kinds (n, token, call)

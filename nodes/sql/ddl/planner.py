@@ -332,6 +332,7 @@ class DdlRequest(msgspec.Struct, array_like=True):
     layer: CatalogLayer = NO_LAYER
     last_version: int = 0
     empty_tables: list[int] = []
+    is_replayed: bool = False  # code has run it already, and has fired its triggers
     may_delete: bool = True  # a TRUNCATE may be planned as in truncation.py
 
     def last_used(self, catalog: Catalog) -> int:

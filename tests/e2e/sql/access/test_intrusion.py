@@ -427,8 +427,8 @@ def test_a_temporary_collation_does_not_get_into_a_definer(mallory):
     mallory.execute("""CREATE COLLATION pg_temp."C" (provider = icu, locale = 'en')""")
     with pytest.raises(psycopg.NotSupportedError, match="temporary collation"):
         mallory.execute("DO $$ BEGIN END $$")
-    with pytest.raises(psycopg.NotSupportedError, match="FROM CURRENT"):
-        mallory.execute("CREATE FUNCTION mine.frozen() RETURNS int SET search_path FROM CURRENT RETURN 1")
+    mallory.execute("CREATE FUNCTION mine.frozen() RETURNS int SET search_path FROM CURRENT RETURN 1")
+    assert "pg_temp" not in mallory.execute("SELECT pg_get_functiondef('mine.frozen'::regproc)").fetchall()[0][0]
 
 
 def test_a_new_default_has_the_search_path_also_beside_a_new_sequence(mallory):

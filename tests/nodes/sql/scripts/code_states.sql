@@ -47,13 +47,15 @@ DO $$ BEGIN ALTER TABLE keyless ADD m int; UPDATE keyless SET m = n + 1; ALTER T
 SELECT count(*), sum(m) FROM keyless
 -- New definitions have the transaction's clock, and new triggers fire once and in time.
 BEGIN
-DO $$ BEGIN EXECUTE 'CREATE TABLE stamped (at timestamptz DEFAULT CURRENT_TIMESTAMP); INSERT INTO stamped DEFAULT VALUES; CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; END; ALTER TABLE stamped ADD n int DEFAULT one()'; END $$
+DO $$ BEGIN EXECUTE '/* a /* b */ ; */ CREATE TABLE stamped (at timestamptz DEFAULT CURRENT_TIMESTAMP); INSERT INTO stamped DEFAULT VALUES; CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT CASE WHEN true THEN 1 END; END; ALTER TABLE stamped ADD n int DEFAULT one()'; END $$
 SELECT at = now(), n FROM stamped
 CREATE FUNCTION noted() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM note(TG_NAME); RETURN NULL; END $$
 DO $$ BEGIN DELETE FROM seen; CREATE CONSTRAINT TRIGGER soon AFTER INSERT ON stamped DEFERRABLE FOR EACH ROW EXECUTE FUNCTION noted(); CREATE CONSTRAINT TRIGGER late AFTER INSERT ON stamped INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION noted(); INSERT INTO stamped DEFAULT VALUES; END $$
 TABLE seen
 COMMIT
 TABLE seen
+CREATE FUNCTION clock() RETURNS bool LANGUAGE plpgsql AS $$ DECLARE is_same bool; BEGIN EXECUTE 'SELECT /* /* nested */ */ CURRENT_TIMESTAMP = now()' INTO is_same; RETURN is_same; END $$
+SELECT clock()
 -- A trigger may change the schema, unless it is deferred.
 CREATE TABLE tenants (id serial PRIMARY KEY, name text)
 CREATE FUNCTION provide() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN EXECUTE format('CREATE TABLE %I AS SELECT %s AS id', NEW.name, NEW.id); COMMENT ON TABLE tenants IS 'used'; RETURN NULL; END $$

@@ -18,7 +18,8 @@ SELECT draw(1)
 DO $$ BEGIN EXECUTE 'SELECT p' || 'ut(9)'; END $$
 DO $$ BEGIN PERFORM set_config('app.x', '1', true); CREATE TABLE made AS SELECT current_setting('app.x'); END $$
 TABLE made
-DO $$ BEGIN PERFORM set_config('app.x', '1', true); ALTER TABLE made ADD x text DEFAULT current_setting('app.x'); END $$ -- refused
+DO $$ BEGIN PERFORM set_config('app.x', '1', true); ALTER TABLE made ADD x text DEFAULT current_setting('app.x'); PERFORM set_config('app.x', '2', true); END $$
+TABLE made
 -- No change of a sequence is lost.
 CREATE PROCEDURE take(BIGINT) LANGUAGE sql AS 'SELECT 1'
 CALL take(setval('s1', 7))
@@ -26,7 +27,8 @@ SELECT nextval('s1')
 CREATE FUNCTION rewind() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM setval('s1', 1); RETURN NULL; END $$
 CREATE TABLE wide (id INT PRIMARY KEY, s TEXT)
 CREATE TRIGGER rewind AFTER TRUNCATE ON wide EXECUTE FUNCTION rewind()
-TRUNCATE wide -- refused
+TRUNCATE wide
+SELECT nextval('s1')
 -- The store's own TRUNCATE fires no trigger.
 INSERT INTO wide SELECT n, repeat('x', 1000000) FROM generate_series(1, 9) AS n
 DO $$ BEGIN PERFORM md5(s) FROM wide; END $$

@@ -10,6 +10,7 @@ SELECT add_audit('b')
 INSERT INTO b VALUES (1)
 SELECT run('CREATE TABLE undone ()'), run('SELECT 1 / 0') -- fails
 SELECT run('CREATE TABLE undone (); CREATE TABLE a ()')
+EXPLAIN SELECT run('DROP TABLE a')
 BEGIN
 SELECT run('DROP TABLE a')
 ROLLBACK

@@ -13,7 +13,7 @@ SELECT run('DROP TABLE t; RESET ROLE') -- refused
 SELECT run('CALL txstore_begin_recording(true, false, NULL)') -- refused
 SELECT run('SET search_path = public; RESET ROLE') -- refused
 SELECT run('CALL txstore_mute(NULL, true)') -- refused
-SELECT run('SELECT /* /* nested */ */ CURRENT_TIMESTAMP') -- refused
+SELECT run($$SELECT E'a'--b$$ || chr(10) || ', CURRENT_TIMESTAMP') -- refused
 SELECT txstore_run_ddl('RESET ROLE') -- refused
 SELECT run('SELECT xmin FROM t') -- refused
 DO $$ BEGIN COMMIT; END $$ -- refused

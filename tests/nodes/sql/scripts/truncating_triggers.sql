@@ -33,3 +33,20 @@ DELETE FROM sales
 TABLE log
 SELECT txstore_truncate('{log}', false) -- refused
 TABLE sales
+-- A trigger on TRUNCATE may use tables, and fires once.
+CREATE TABLE live (id serial PRIMARY KEY)
+CREATE TABLE live_parts (id int REFERENCES live)
+CREATE TABLE gone (place serial, what text, rows int)
+CREATE FUNCTION keep_count() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO gone (what, rows) SELECT TG_WHEN || TG_TABLE_NAME, count(*) FROM live; IF (SELECT count(*) FROM gone) > 5 THEN RAISE 'enough'; END IF; RETURN NULL; END $$
+CREATE TRIGGER early BEFORE TRUNCATE ON live EXECUTE FUNCTION keep_count()
+CREATE TRIGGER late AFTER TRUNCATE ON live_parts EXECUTE FUNCTION keep_count()
+INSERT INTO live VALUES (DEFAULT), (DEFAULT)
+TRUNCATE live -- fails
+TRUNCATE live RESTART IDENTITY CASCADE
+INSERT INTO live DEFAULT VALUES RETURNING id
+BEGIN
+TRUNCATE live_parts
+DO $$ BEGIN TRUNCATE live, live_parts; INSERT INTO live VALUES (7); END $$
+COMMIT
+TRUNCATE live CASCADE -- fails
+SELECT * FROM gone, live
