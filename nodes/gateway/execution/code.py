@@ -449,7 +449,7 @@ class CodeRunner:
             statement=self._gathered,
             lock_timeout_ms=run.lock_timeout_ms,
             drawn={} if self._discovery.locks_sequences else self._bound.outcome.drawn or {},
-            found=[starts[id] for id in sorted(starts) if id in changed],
+            sequence_starts=[starts[id] for id in sorted(starts) if id in changed],
         )
 
     # -- locks

@@ -127,9 +127,9 @@ class Replayer:
         """Locks the sequences that the run has set. Returns whether nobody has drawn from them since it read them."""
         sequences = self._txn.sequences
         are_unchanged = True
-        for sequence, found in self._recording.found:
+        for sequence, start in self._recording.sequence_starts:
             await self._txn.lock_sequence(sequence, NO_OP, self._deadline)
-            are_unchanged &= found == await sequences.take(sequence, 0, self._deadline, 0)
+            are_unchanged &= start == await sequences.take(sequence, 0, self._deadline, 0)
         return are_unchanged
 
     async def _take_steps(self) -> None:

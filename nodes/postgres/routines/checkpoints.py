@@ -22,7 +22,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import cells
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.external import BATCH_BYTES, BATCH_ROWS
-from nodes.postgres.routines.replay import Replayed, ReplayRecorder, is_alter
+from nodes.postgres.routines.replay import Replayed, ReplayRecorder, command_of
 from nodes.postgres.routines.versions import fields_of
 from nodes.sql.catalog import name_in_catalog
 from nodes.sql.plan import GatherStatement, TriggerEvent
@@ -76,8 +76,7 @@ class Recording(msgspec.Struct, array_like=True):
     """Holds the `steps` of a run, whose files are in `directory`. The changes of rows were made as one of the `roles`.
 
     `events` are the triggers that it has deferred. The gateway fills in the other fields: the `statement` with the
-    run's plan, the values that it has `drawn` from sequences, and the states in which it has `found` those that it
-    has set.
+    run's plan, the values that it has `drawn` from sequences, and the `sequence_starts` of those that it has set.
     """
 
     steps: list[Step]
@@ -88,7 +87,7 @@ class Recording(msgspec.Struct, array_like=True):
     statement: GatherStatement | None = None
     lock_timeout_ms: int = 0  # that the code has asked for
     drawn: dict[int, tuple[int, bool, int]] = {}
-    found: list[tuple[TableDef, SequenceState]] = []
+    sequence_starts: list[tuple[TableDef, SequenceState]] = []
 
 
 class LogReader:
@@ -129,11 +128,10 @@ class LogReader:
                 self._begin_relation(int(old or 0), *msgspec.json.decode(new or ""))
             elif kind == _Kind.SEQUENCE:
                 self._add_sequence(self._database.entry_of(id), new or "", last_draw)
-            elif kind == _Kind.REWRITTEN and self._is_converted(id):
-                self._table = None
-            elif kind in (_Kind.REWRITTEN, _Kind.REPLACED) and self._table is not None:
-                self._table.is_replaced = True
-                self._steps.append(self._table)
+            elif kind == _Kind.REWRITTEN:
+                self._on_rewritten(id)
+            elif kind == _Kind.REPLACED:
+                self._replace_rows()
         self._end_file()
         return self._steps
 
@@ -160,11 +158,19 @@ class LogReader:
             state = SequenceState(int(last_value or 0), is_called == "t")
             self._steps.append(ChangedSequence(self._name, entry.id if entry else 0, state, last_value == last_draw))
 
-    def _is_converted(self, id: str) -> bool:
-        """Returns whether the replay of an ALTER gives the rewritten table all that the run has seen of it."""
+    def _on_rewritten(self, id: str) -> None:
+        """Decides what the rows of a rewritten table must add to the replay of the statement before."""
         recorder = self._recorder
-        is_altered = self._ddl is not None and is_alter(self._ddl.sql) and id not in recorder.refreshed
-        return is_altered and not recorder.refilled.get(id)
+        command = "" if self._ddl is None or id in recorder.refreshed else command_of(self._ddl.sql)
+        if command == "alter" and not recorder.refilled.get(id):
+            self._table = None  # the replay converts the rows as the run has
+        elif command != "truncate":
+            self._replace_rows()
+
+    def _replace_rows(self) -> None:
+        if self._table is not None:
+            self._table.is_replaced = True
+            self._steps.append(self._table)
 
     def _add_row(self, old: str | None, new: str | None) -> None:
         if self._table is not None:

@@ -128,7 +128,7 @@ class ReplayRecorder(Recorder):
         elif is_raised_by("txstore_compare_table", stack):
             if (
                 self._ended is not None
-                and is_alter(self._ended.sql)
+                and command_of(self._ended.sql) == "alter"
                 and _MAY_DRAW_VALUES.search(words_of(self._ended.sql))
             ):
                 self.refilled[fields["message"]] = self.refilled.get(fields["message"]) or fields["more"] == "t"
@@ -153,7 +153,7 @@ class ReplayRecorder(Recorder):
         # This is the query with which PostgreSQL validates a new foreign key.
         if not self._has_rows and ") WHERE pk." in stack:
             record = self._running.get(user_frames(stack))
-            if record is not None and is_alter(record.sql):
+            if record is not None and command_of(record.sql) == "alter":
                 return  # the replay validates the new foreign key
         super()._on_plan(tree, stack)
         # A run that is replayed does not report the rows that it writes. From here on, plans need whole tables.
@@ -245,5 +245,6 @@ def _refusal(what: str, advice: str) -> NotSupported:
     return NotSupported(f"{what} in code that also changes the schema: {advice}")
 
 
-def is_alter(sql: str) -> bool:
-    return words_of(sql).startswith("alter ")
+def command_of(sql: str) -> str:
+    """Returns the first word of a statement."""
+    return words_of(sql).partition(" ")[0]

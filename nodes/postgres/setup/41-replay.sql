@@ -3,8 +3,10 @@
 
 -- This table stays empty. Its scans count the recorded statements, because no exception sets that counter back.
 CREATE TABLE pg_catalog.txstore_records ();
--- These two have the state at the last checkpoint. A `version` changes with any write.
-CREATE TABLE pg_catalog.txstore_seen (id oid PRIMARY KEY, storage oid, version text, shape text, has_rows bool DEFAULT false);
+-- These two have the state at the last checkpoint. A table's `version` counts its writes, or is NULL if that is unknown:
+-- once it `was_rewritten`, the counts may go back at the end of any exception block, because of a TRUNCATE within it.
+CREATE TABLE pg_catalog.txstore_seen (id oid PRIMARY KEY, storage oid, version text, shape text,
+    has_rows bool DEFAULT false, was_rewritten bool DEFAULT false);
 CREATE TABLE pg_catalog.txstore_seen_rows (id oid, key text COLLATE "C", fields text COLLATE "C");
 CREATE INDEX txstore_seen_rows_id ON pg_catalog.txstore_seen_rows (id);
 -- This is the log, whose kinds are those of routines/checkpoints.py. An exception undoes it together with the changes.
@@ -61,7 +63,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_compare_table(target pg_class, seen txstore_seen, version text, reprints bool, number int)
     RETURNS txstore_seen LANGUAGE plpgsql AS $$
 DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.oid AND contype = 'p' AND NOT condeferrable;
-    keys text; shape text; is_whole bool; is_written bool := version IS DISTINCT FROM seen.version; BEGIN
+    keys text; shape text; is_whole bool; is_reshaped bool; is_written bool := (version = seen.version) IS NOT TRUE; BEGIN
     SELECT string_agg(format('t.%I', attname), ', ' ORDER BY attnum) FILTER (WHERE attnum = ANY(coalesce(primary_key,
             ARRAY(SELECT unnest(conkey) FROM pg_constraint WHERE conrelid = target.oid AND contype = 'f' AND NOT convalidated)))),
         string_agg(concat(attnum, ' ', atttypid, ' ', attgenerated, (
@@ -69,7 +71,8 @@ DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.
     INTO keys, shape FROM pg_attribute WHERE attrelid = target.oid AND attnum > 0 AND NOT attisdropped;
     shape := concat(shape, primary_key, keys);
     -- A new table is truncated in place.
-    is_whole := seen.storage <> target.relfilenode OR seen.has_rows AND txstore_real_pg_relation_size(target.oid) = 0;
+    is_whole := (seen.storage <> target.relfilenode OR seen.has_rows AND version = 'empty') IS TRUE;
+    is_reshaped := (seen.has_rows AND shape <> seen.shape) IS TRUE AND NOT is_whole;
     IF seen.id IS NULL AND target.relkind = 'r' THEN
         INSERT INTO txstore_log SELECT number, target.oid, 0, NULL, format('CREATE TABLE %s (%s)', target.oid::regclass,
             string_agg(concat(quote_ident(attname), ' ', format_type(atttypid, atttypmod),
@@ -80,13 +83,13 @@ DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.
         RAISE LOG SQLSTATE 'TX003' USING MESSAGE = target.oid, DETAIL = seen.has_rows;
         INSERT INTO txstore_log VALUES (number, target.oid, 2);
         DELETE FROM txstore_seen_rows WHERE id = target.oid;
-    ELSIF seen.has_rows AND shape <> seen.shape AND is_written THEN
+    ELSIF is_reshaped AND version <> seen.version THEN
         PERFORM txstore_refuse('a write to a table during its own ALTER TABLE');
     END IF;
-    IF is_whole OR is_written THEN
+    IF (is_whole OR is_written) AND NOT is_reshaped AND version IS DISTINCT FROM 'empty' THEN
         PERFORM txstore_compare_rows(target, keys, primary_key IS NOT NULL, number);
     END IF;
-    IF seen.has_rows AND (reprints OR shape <> seen.shape AND NOT is_written AND NOT is_whole) THEN
+    IF is_reshaped OR seen.has_rows AND reprints THEN
         PERFORM txstore_compare_rows(target, keys, primary_key IS NOT NULL, 0);
     END IF;
     IF is_written AND keys IS NULL AND seen.has_rows AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = target.oid) THEN
@@ -96,7 +99,8 @@ DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.
                 UNION ALL VALUES (number, target.oid, 3, NULL::text, NULL::text);
         END IF;
     END IF;
-    RETURN ROW(target.oid, target.relfilenode, version, shape, EXISTS (SELECT FROM txstore_seen_rows WHERE id = target.oid));
+    RETURN ROW(target.oid, target.relfilenode, version, shape, EXISTS (SELECT FROM txstore_seen_rows WHERE id = target.oid),
+        is_whole OR seen.was_rewritten IS TRUE);
 END $$;
 
 -- Logs the changes since the last call, and returns how many rows new tables have got. Code may call it at any time.
@@ -113,17 +117,19 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.checkpoints',
     UPDATE txstore_seen SET version = labels WHERE id = 0 AND version IS DISTINCT FROM labels;
     reprints := FOUND;
     FOR each IN SELECT * FROM (
-        SELECT c AS relation, s AS seen, CASE relkind WHEN 'S' THEN pg_get_sequence_data(c.oid)::text ELSE (pg_stat_get_xact_tuples_inserted(c.oid)
-            + pg_stat_get_xact_tuples_updated(c.oid) + pg_stat_get_xact_tuples_deleted(c.oid))::text END AS version
+        SELECT c AS relation, s AS seen, CASE WHEN relkind = 'S' THEN pg_get_sequence_data(c.oid)::text
+            WHEN txstore_real_pg_relation_size(c.oid) = 0 THEN 'empty'
+            WHEN was_rewritten IS NOT TRUE THEN (pg_stat_get_xact_tuples_inserted(c.oid) + pg_stat_get_xact_tuples_updated(c.oid)
+                + pg_stat_get_xact_tuples_deleted(c.oid))::text END AS version
         FROM pg_class AS c LEFT JOIN txstore_seen AS s ON id = c.oid WHERE relkind IN ('r', 'm', 'S') AND c.oid = ANY(ARRAY(
             SELECT relation FROM txstore_real_pg_lock_status() WHERE pid = txstore_real_pg_backend_pid() AND relation >= 16384
                 AND mode IN ('RowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'))) OFFSET 0) AS locked
-        WHERE (seen).has_rows OR ((seen).storage, (seen).version) IS DISTINCT FROM ((relation).relfilenode, version)
+        WHERE (seen).has_rows OR (((seen).storage, (seen).version) = ((relation).relfilenode, version)) IS NOT TRUE
     LOOP
         IF (each.relation).relkind <> 'S' THEN
             state := txstore_compare_table(each.relation, each.seen, each.version, reprints, number);
         ELSE
-            state := ROW((each.relation).oid, (each.relation).relfilenode, each.version, NULL, false);
+            state := ROW((each.relation).oid, (each.relation).relfilenode, each.version, NULL, false, false);
             IF (each.seen).storage <> state.storage THEN RAISE LOG SQLSTATE 'TX003' USING MESSAGE = state.id; END IF;
             INSERT INTO txstore_log SELECT number, state.id, 1, NULL, state.version FROM pg_sequence WHERE seqrelid = state.id
                 AND number > 0 AND state.version <> coalesce((each.seen).version, format('(%s,f)', seqstart));
@@ -131,7 +137,7 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.checkpoints',
         IF (each.seen).id IS NULL THEN
             new_rows := new_rows + count(*) FROM txstore_seen_rows WHERE id = state.id;
         END IF;
-        CONTINUE WHEN state IS NOT DISTINCT FROM each.seen;
+        CONTINUE WHEN state IS NOT DISTINCT FROM each.seen AND state.version IS NOT NULL;
         DELETE FROM txstore_seen WHERE id = state.id;
         INSERT INTO txstore_seen SELECT state.*;
         -- The log names a relation as it is called now.

@@ -83,13 +83,15 @@ class CodeRound:
             raise MismatchError(f"{faults}\nmake sql-random SEED={self._seed}")
 
     def _session_set_up(self) -> list[str]:
-        script = ["GRANT USAGE ON SCHEMA public TO coder", "GRANT ALL ON a, b, c TO coder", "SET ROLE coder"]
+        script = ["GRANT USAGE, CREATE ON SCHEMA public TO coder", "GRANT ALL ON a, b, c TO coder"]
+        script += ["CREATE TABLE own ()", "ALTER TABLE own OWNER TO coder", "SET ROLE coder"]
         return script + ["CREATE TEMP TABLE c AS TABLE c"] * self._rng.randrange(2)
 
     def _run_statements(self) -> None:
-        for _ in range(STATEMENTS):
+        for number in range(STATEMENTS):
             call = self._fill(f"SELECT f{self._rng.randrange(6)}(X)", 0)
-            block = f"DO $$ DECLARE n INT := 1; BEGIN {self._body(4)} INSERT INTO c VALUES (0, 0, n); END $$"
+            ddl = "COMMENT ON TABLE own IS NULL;" * (number % 2)  # the rows of such a block are written in another way
+            block = f"DO $$ DECLARE n INT := 1; BEGIN {self._body(4)} {ddl} INSERT INTO c VALUES (0, 0, n); END $$"
             error = self._compare(self._rng.choice([call, call, block, self._fill(self._rng.choice(WRITES), 0)]))
             self.counts[f"code {error or 'without error'}"] += 1
             self._compare(" UNION ALL ".join([f"SELECT '{name}', * FROM {name}" for name in TABLES]))

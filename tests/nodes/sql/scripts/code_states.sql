@@ -37,6 +37,8 @@ INSERT INTO stays VALUES ('[1,5)')
 DO $$ BEGIN DROP TABLE made; INSERT INTO stays VALUES ('[4,6)'); END $$ -- fails
 DO $$ BEGIN CREATE TABLE twice (n int, double int GENERATED ALWAYS AS (2 * n) STORED, next int GENERATED ALWAYS AS (n + 1)); INSERT INTO twice VALUES (1), (2); TRUNCATE twice; INSERT INTO twice VALUES (3), (4); CREATE INDEX ON twice (double); UPDATE twice SET n = 5 WHERE n = 4; END $$
 SELECT * FROM twice WHERE double > 0
+DO $$ BEGIN INSERT INTO twice VALUES (6); BEGIN TRUNCATE twice; INSERT INTO twice VALUES (7); COMMENT ON TABLE twice IS ''; EXCEPTION WHEN OTHERS THEN RAISE; END; INSERT INTO twice VALUES (8); ALTER TABLE twice ADD m int; UPDATE twice SET m = n WHERE n = 7; END $$
+TABLE twice
 CREATE TYPE mood AS ENUM ('sad', 'glad')
 CREATE TABLE moods (mood mood PRIMARY KEY, n int)
 INSERT INTO moods VALUES ('sad', 1), ('glad', 2)
