@@ -235,7 +235,7 @@ class SessionSettings:
 
     def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE, user_id: int = 0) -> None:
         self._user_id = user_id
-        self.version = 0  # counts the changes
+        self.version = 0  # counts the changes, except those by `note_commit`
         self._pid = pid
         self._database = database
         self.server_values = {"session_authorization": user, LAST_TRANSACTION: ""}
@@ -316,16 +316,20 @@ class SessionSettings:
     def facts(self, is_read_only: bool, isolation: str) -> dict[str, object]:
         """Returns the settings' part of `Statement.session`, from which the embedded PostgreSQL learns of the session.
 
-        The arguments are the modes of the current transaction.
+        The arguments are the modes of the current transaction. `with_last_commit` must complete the JSON of the result.
         """
-        values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation}
+        values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation, LAST_TRANSACTION: ""}
         values["transaction_read_only"] = "on" if is_read_only else "off"
         return {"pid": self._pid, "settings": values, "initial": self._initial}
+
+    def with_last_commit(self, facts: str) -> str:
+        """Fills in txstore.last_transaction. Each commit changes it, and encoding all `facts` anew takes 12 µs."""
+        key = f'"{LAST_TRANSACTION}":'  # no string contains this, because its quotes would be escaped
+        return facts.replace(f'{key}""', f'{key}"{self.server_values[LAST_TRANSACTION]}"', 1)
 
     def note_commit(self, id: str) -> None:
         """Shows the id of the transaction that has just committed in txstore.last_transaction."""
         self.server_values[LAST_TRANSACTION] = id
-        self.version += 1
 
     def use_temp_schema(self, name: str) -> None:
         """Makes `name` the session's temporary schema. "" means that it has none."""

@@ -397,7 +397,7 @@ class SessionRunner:
         isolation = self._transactions.isolation
         key = self._settings.version, is_read_only, isolation
         if self._facts and key == self._facts_key and not self._locks.is_in_use:
-            return self._facts
+            return self._settings.with_last_commit(self._facts)
         facts = self._settings.facts(is_read_only, isolation) | self._locks.facts()
         facts["endpoints"] = self.endpoints
         facts["sequences"] = self._sequences
@@ -405,7 +405,7 @@ class SessionRunner:
         encoded = msgspec.json.encode(facts).decode()
         self._facts = "" if self._locks.is_in_use else encoded
         self._facts_key = key
-        return encoded
+        return self._settings.with_last_commit(encoded)
 
     def record_sequence(self, effect: Effect) -> None:
         """Remembers the value of a NEXTVAL or a SETVAL, for `currval` and `lastval`."""

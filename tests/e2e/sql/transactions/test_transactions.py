@@ -162,7 +162,8 @@ def test_the_last_transaction_has_a_status_and_its_past_can_be_read(connection: 
     assert connection.execute("SELECT txstore.fate(%s)", [first], prepare=True).fetchall() == [("committed",)]
     eventually(lambda: scalar(connection, "SELECT now() > %s + interval '2 s'", before))
     connection.execute(f"DELETE FROM {table}")
-    assert scalar(connection, "SHOW txstore.last_transaction") != first
+    assert (second := scalar(connection, "SHOW txstore.last_transaction")) != first
+    assert scalar(connection, "SELECT '' || current_setting('txstore.last_transaction')") == second
     connection.execute("SELECT set_config('txstore.as_of', %s, false)", [(before + timedelta(seconds=1)).isoformat()])
     assert scalar(connection, f"SELECT count(*) FROM {table}") == 10
     with pytest.raises(errors.ReadOnlySqlTransaction):
