@@ -392,8 +392,11 @@ class OneShotRequest:
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
-        needs_decision = self._idempotency_key is not None or self.bound_statements[0].kind == PlanKind.DDL
-        anchor = 0 if single is not None or needs_decision else gateway.statements.only_shard(self.bound_statements[0])
+        first = self.bound_statements[0]
+        needs_coordinator = self._idempotency_key is not None or first.kind == PlanKind.DDL
+        anchor = 0 if single is not None or needs_coordinator else gateway.statements.only_shard(first)
+        # Only an SQL client does not see `commit_ts`, which others may use even if nothing was written.
+        needs_decision = needs_coordinator or not self.is_local
         record = self._begin(commit_group, anchor, shards)
         txn = record.txn
         if single is not None:

@@ -15,7 +15,7 @@ from uuid import UUID
 import pytest
 
 from nodes.core.raft.messages import Append
-from nodes.core.txn.messages import Execute, Finished, Outcome, RefusalCause, Refused
+from nodes.core.txn.messages import Decide, Execute, Finished, Outcome, RefusalCause, Refused
 from nodes.core.txn.participant import spilling
 from nodes.messages import GatewayStatusRequest
 from nodes.sql.keys import shard_slot
@@ -160,26 +160,32 @@ def test_a_refusal_of_a_deposed_leader_does_not_hide_the_commit() -> None:
 
 
 def phases_of_request(client: Client, sql: str, key: str = "") -> int:
-    """Returns 0 if no group has logged the commit."""
     request = Request([Statement(sql, isolation=Isolation.READ_COMMITTED)], key=key)
     client.rounds_of(partial(client.driver.gateway.submit, request, 0, False, b"", lambda id: None))
     reply = client.response
     client.rounds_of(partial(client.driver.gateway.rpc.txn_status, reply.id, True, 5_000, user=0))
     assert client.response.state == TxnState.COMMITTED
     txn = ids.from_text(reply.id)
-    is_decided = client.cluster.leader_of(ids.commit_group_of(txn)).machine.state.decision(txn) is not None
-    return 2 if is_decided else int(reply.commit_ts > 0)
+    assert reply.commit_ts > 0
+    return 1 if client.cluster.leader_of(ids.commit_group_of(txn)).machine.state.decision(txn) is None else 2
 
 
-def test_a_request_in_steps_takes_only_the_phases_that_its_writes_and_its_key_need() -> None:
+def test_a_request_in_steps_takes_one_phase_if_it_has_no_key_and_writes_only_on_its_anchor() -> None:
     add = "UPDATE t SET n = n + length(md5('PostgreSQL')) WHERE {}".format
     with lockstep(*SCHEMA) as cluster:
         client = Client(cluster, 3)
         conditions = ["n < 0", f"id = {NEAR}", f"id = {NEAR} OR id = {FAR}"]
-        assert [phases_of_request(client, add(condition)) for condition in conditions] == [0, 1, 2]
+        assert [phases_of_request(client, add(condition)) for condition in conditions] == [2, 1, 2]
         keyed = [(add(condition), str(UUID(int=number))) for number, condition in enumerate(conditions, 1)]
         assert [phases_of_request(client, sql, key) for sql, key in keyed] == [2, 2, 2]
         assert client.rows("SELECT sum(n) FROM t") == [[6 * 32]]
+
+
+def test_a_sessions_statement_that_finds_no_row_logs_nothing() -> None:
+    with lockstep(*SCHEMA) as cluster:
+        session = SimServer(cluster, 3).connect()
+        cluster.dropped = (Append, Decide)
+        assert session.run("UPDATE t SET n = length(md5('PostgreSQL')) WHERE n < 0") == ["UPDATE 0"]
 
 
 def test_a_request_is_not_repeated_after_a_deposed_leader_has_refused_its_commit() -> None:
