@@ -567,7 +567,8 @@ class OneShotRequest:
     async def _reply(self, outcome: Committed) -> Reply:
         """Returns the reply to a commit. It merges the shards' rows, unless `_check` has done that."""
         assert self._record is not None, "a commit has its attempt"
-        ts = max(outcome.seen_ts, self.request.session_token)  # a session token never goes back
+        seen_ts = outcome.seen_ts if outcome.commit_ts else max(outcome.seen_ts, self._gateway.attempts.newest_ts)
+        ts = max(seen_ts, self.request.session_token)  # a session token never goes back, not even behind a snapshot
         reply = Reply(
             self.id,
             TxnState.COMMITTED,

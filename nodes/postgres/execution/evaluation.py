@@ -92,7 +92,10 @@ class PreparedPlan:
 
 
 def _per_plan[T](method: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Decorates a method of `Evaluation` whose value is the same in all runs of a `PreparedPlan` that may write."""
+    """Decorates a method of `Evaluation` whose value is the same in all runs of a `PreparedPlan` that may write.
+
+    A run of code has a `PreparedPlan` of its own.
+    """
 
     def remembered(self: Evaluation) -> T:
         derived = self._prepared.derived
