@@ -344,7 +344,7 @@ class CodeRunner:
         await self._runs.lock_marked(outcome)
         with self._execution.inherit_priority():
             ranges = await self._execution.sequence_ranges()
-            is_extended = not discovery.locks_sequences and await ranges.extend_if_exhausted(outcome.seq_states)
+            is_extended = await ranges.extend_if_exhausted(outcome.seq_states, discovery.is_replayed)
         return is_extended or run.lacks_changes
 
     async def _doubt_error(self, run: CodeResult) -> bool:
@@ -415,8 +415,6 @@ class CodeRunner:
         """Takes the run that counts: raises its error, or writes its changes and defers its triggers."""
         outcome = run.result
         access = self._writer
-        if self._discovery.locks_sequences:  # the replay stores their states
-            outcome.seq_states = []
         if outcome.error is not None and run.notices:
             outcome.error.detail[NOTICES] = run.notices
         with self._execution.inherit_priority():
@@ -448,7 +446,7 @@ class CodeRunner:
             recording,
             statement=self._gathered,
             lock_timeout_ms=run.lock_timeout_ms,
-            drawn={} if self._discovery.locks_sequences else self._bound.outcome.drawn or {},
+            drawn=self._bound.outcome.drawn or {},
             sequence_starts=[starts[id] for id in sorted(starts) if id in changed],
         )
 

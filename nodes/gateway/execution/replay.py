@@ -79,6 +79,7 @@ class Replayer:
         self._plain.is_internal = self._plain.appends_timestamp = False
         self._running: Replayed | None = None
         self._effects: list[Effect] = []
+        self._failed_checks: list[tuple[list[ConstraintCheck], ConstraintViolation]] = []
 
     async def run(self) -> list[Effect] | ReplayFailure:
         """Returns the effects for the session that the code's own run has left out.
@@ -124,7 +125,7 @@ class Replayer:
             await self._access.run({self._host.shards.names[0]: [fragment]}, self._deadline)
 
     async def _take_sequences(self) -> bool:
-        """Locks the sequences that the run has set. Returns whether nobody has drawn from them since it read them."""
+        """Locks the sequences that the run has altered. Returns whether nobody has drawn from them meanwhile."""
         sequences = self._txn.sequences
         are_unchanged = True
         for sequence, start in self._recording.sequence_starts:
@@ -139,9 +140,15 @@ class Replayer:
                 for batch in _batches([step for step in steps if isinstance(step, Replayed)]):
                     await self._run_ddl(batch)
             else:
-                await self._access.flush(self._deadline)
-                writing = partial(self._access.as_statement, partial(self._write, steps), self._deadline)
-                await self._access.with_verified_errors(across_splits(self._host, writing), self._deadline)
+                await self._as_statement(partial(self._write, steps))
+        if self._failed_checks:
+            await self._as_statement(self._check_again)
+
+    async def _as_statement(self, work: Callable[[], Awaitable[None]]) -> None:
+        access = self._access
+        await access.flush(self._deadline)
+        running = across_splits(self._host, partial(access.as_statement, work, self._deadline))
+        await access.with_verified_errors(running, self._deadline)
 
     async def _run_ddl(self, batch: list[Replayed]) -> None:
         self._running = batch[0]
@@ -164,7 +171,7 @@ class Replayer:
 
     async def _write(self, steps: list[Step]) -> None:
         """Writes the changes between two DDL statements, and checks their constraints."""
-        reads = ShardReads(self._gateway.statements, self._access, self._txn.user, self._deadline)
+        reads = self._new_reads()
         checks: list[ConstraintCheck] = []
         with self._access.atomic(_ROWS_SAVEPOINT):
             for step in steps:
@@ -172,7 +179,25 @@ class Replayer:
                     checks += await self._write_rows(reads, step)
                 elif isinstance(step, ChangedSequence):
                     await self._set_sequence(step)
-            await reads.check(self._access.defer(checks, self._gathered))
+            due = self._access.defer(checks, self._gathered)
+            try:
+                await reads.check(due)
+            except ConstraintViolation as error:
+                self._failed_checks.append((due, error))
+
+    async def _check_again(self) -> None:
+        """Repeats the checks that have failed, because DDL may have run in the middle of a write, as in a row trigger.
+
+        If a later statement has mended a violation, the run itself has raised its error.
+        """
+        for checks, error in self._failed_checks:
+            try:
+                await self._new_reads().check(checks)
+            except StalePlan:  # no DDL can change a table in the middle of its write
+                raise error from None
+
+    def _new_reads(self) -> ShardReads:
+        return ShardReads(self._gateway.statements, self._access, self._txn.user, self._deadline)
 
     async def _write_rows(self, reads: ShardReads, changed: ChangedTable) -> list[ConstraintCheck]:
         """Writes the changes of one table, and returns the checks that must follow."""

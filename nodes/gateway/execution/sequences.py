@@ -387,13 +387,14 @@ class SequenceRanges:
                 raise
         return await stored_state(sequence, snapshot, context)
 
-    async def extend_if_exhausted(self, ends: list[SequenceState | None]) -> bool:
+    async def extend_if_exhausted(self, ends: list[SequenceState | None], may_do_both: bool = False) -> bool:
         """Takes more values if the run has used more than it had.
 
-        Returns whether it has, so that the run must be repeated.
+        Returns whether it has, so that the run must be repeated. If it `may_do_both` nextval and setval, the values
+        that a setval skips count as used.
         """
         counts = list(self._counts)
-        for position, sequence, end in self._changed(ends) if not self._plan.sets_sequences else ():
+        for position, sequence, end in self._changed(ends) if may_do_both or not self._plan.sets_sequences else ():
             if (used := sequences.distance(sequence, self.starts[position], end)) > counts[position]:
                 await self._take(position, used)
         return counts != self._counts
@@ -420,8 +421,14 @@ class SequenceRanges:
 
     async def store_setval(self, ends: list[SequenceState | None]) -> None:
         """Stores what `setval` has done, even if its statement has failed afterwards."""
-        for _, sequence, end in self._changed(ends) if self._plan.sets_sequences else ():
-            if end != (seen := self._seen.get(sequence.id)):
+        for position, sequence, end in self._changed(ends) if self._plan.sets_sequences else ():
+            start = self.starts[position]
+            count = self._counts[position]
+            used = sequences.distance(sequence, start, end)
+            if count and 0 <= used <= count and end == after(sequence, start, used):
+                continue  # it is among the values that are taken
+            seen = self._seen.get(sequence.id)
+            if count or end != seen:
                 await self._source.set(sequence, end, seen, self._deadline, self.lock_timeout_ms)
 
     def _changed(self, ends: list[SequenceState | None]) -> list[tuple[int, TableDef, SequenceState]]:

@@ -76,7 +76,7 @@ class Recording(msgspec.Struct, array_like=True):
     """Holds the `steps` of a run, whose files are in `directory`. The changes of rows were made as one of the `roles`.
 
     `events` are the triggers that it has deferred. The gateway fills in the other fields: the `statement` with the
-    run's plan, the values that it has `drawn` from sequences, and the `sequence_starts` of those that it has set.
+    run's plan, the values that it has `drawn` from sequences, and the `sequence_starts` of those that it has altered.
     """
 
     steps: list[Step]
@@ -91,15 +91,12 @@ class Recording(msgspec.Struct, array_like=True):
 
 
 class LogReader:
-    """Reads the log of a run before its rollback. Only if the run `sets_sequences` do existing ones get steps."""
+    """Reads the log of a run before its rollback. An existing sequence gets steps only if DDL has altered it."""
 
-    def __init__(
-        self, database: EmbeddedDatabase, recorder: ReplayRecorder, directory: str, sets_sequences: bool
-    ) -> None:
+    def __init__(self, database: EmbeddedDatabase, recorder: ReplayRecorder, directory: str) -> None:
         self._database = database
         self._recorder = recorder
         self._directory = directory
-        self._sets_sequences = sets_sequences
         self._steps: list[Step] = []
         self._ddl: Replayed | None = None  # the statement that the current checkpoint follows
         self._has_variables = False  # so only the definition of its table can stand for it
@@ -127,7 +124,7 @@ class LogReader:
             elif kind == _Kind.NAME:
                 self._begin_relation(int(old or 0), *msgspec.json.decode(new or ""))
             elif kind == _Kind.SEQUENCE:
-                self._add_sequence(self._database.entry_of(id), new or "", last_draw)
+                self._add_sequence(id, new or "", last_draw)
             elif kind == _Kind.REWRITTEN:
                 self._on_rewritten(id)
             elif kind == _Kind.REPLACED:
@@ -152,8 +149,9 @@ class LogReader:
         self._name = self._database.entries.namespace + name_in_catalog(EntryKind.TABLE, schema, short_name)
         self._table = ChangedTable(self._name, owner)
 
-    def _add_sequence(self, entry: TableDef | None, record: str, last_draw: str) -> None:
-        if entry is None or self._sets_sequences:
+    def _add_sequence(self, id: str, record: str, last_draw: str) -> None:
+        entry = self._database.entry_of(id)
+        if entry is None or id in self._recorder.altered:
             last_value, is_called = fields_of(record)
             state = SequenceState(int(last_value or 0), is_called == "t")
             self._steps.append(ChangedSequence(self._name, entry.id if entry else 0, state, last_value == last_draw))

@@ -125,8 +125,7 @@ class Dependencies:
             discovery.exact_keys |= withholding_keys
         outcome.withholding_keys = withholding_keys - discovery.exact_keys
         discovery.is_replayed = self._recorder.changes_schema
-        alters_sequences = any(map(self._database.entry_of, self._recorder.altered))
-        discovery.locks_sequences = discovery.is_replayed and (planner.plan.sets_sequences or alters_sequences)
+        self._leave_out_altered_sequences()
         needs_details = self._needs_details(whole)
         self._add_conflicts(None if self._recorder.is_bulk and not needs_details else versions, before)
         discovery.has_run_ddl |= discovery.is_replayed
@@ -203,6 +202,14 @@ class Dependencies:
         for id, has_rows in recorder.refilled.items():
             if (has_rows or uses_sequences) and (table := self._database.entry_of(id)):
                 self._planner.add_table(self._planner.add_unscanned(table), 0)
+
+    def _leave_out_altered_sequences(self) -> None:
+        """Drops the states of the sequences that DDL has altered, because only the replay may store these."""
+        altered = {entry.id for entry in map(self._database.entry_of, self._recorder.altered) if entry}
+        if altered:
+            result = self._outcome.result
+            ends = zip(self._work.gathered.plan.sequences, result.seq_states, strict=False)
+            result.seq_states = [None if sequence.id in altered else end for (sequence, _), end in ends]
 
     def _add_table_lock(self) -> None:
         """Passes on the LOCK TABLE at which the run has stopped, if any (locking.py)."""
@@ -487,5 +494,5 @@ def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
     """Returns what a run must know before it begins, such as the written tables and the sequences. If the run itself
     changes any of this, it must be repeated.
     """
-    modes = plan.sets_sequences and not discovery.is_replayed, discovery.is_replayed, discovery.locks_sequences
-    return plan.written, plan.sequences, discovery.exact_keys, discovery.probed, *modes
+    stores_setval = plan.sets_sequences and not discovery.is_replayed
+    return plan.written, plan.sequences, stores_setval, discovery.exact_keys, discovery.probed, discovery.is_replayed

@@ -48,7 +48,6 @@ class Discovery(msgspec.Struct, array_like=True):
     offers_all_rows: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
     reads_whole_tables: bool = False  # too many runs have found new rows, so scans ignore their conditions
     is_replayed: bool = False  # the last run has changed the schema
-    locks_sequences: bool = False  # it has also set or altered one, so the replay must store their states
     has_run_ddl: bool = False  # any run has changed it, so `_begin_sql` adds no CHECKs, which DDL would notice
     profile: ExecutionProfile | None = None  # for the first run
     drawn: set[int] = set()  # the ids of the sequences whose values are no longer arbitrary

@@ -346,7 +346,7 @@ class CodeRun(Evaluation):
         may_be_caught = any({"exception", "when"} <= routines.names_in(script) for script in scripts)
         database.connection.run("SET LOCAL search_path = pg_catalog")
         directory = self._discovery.log_directory
-        steps = LogReader(database, recorder, directory, self._discovery.locks_sequences).steps()
+        steps = LogReader(database, recorder, directory).steps()
         recording = Recording(steps, directory, self._acting_roles(), may_be_caught)
         # The code may have created or renamed the deferred triggers and their tables.
         triggers = database.connection.rows(

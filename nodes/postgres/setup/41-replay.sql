@@ -70,7 +70,7 @@ DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.
             SELECT adbin FROM pg_attrdef WHERE (adrelid, adnum, attgenerated) = (attrelid, attnum, 'v'))), ',' ORDER BY attnum)
     INTO keys, shape FROM pg_attribute WHERE attrelid = target.oid AND attnum > 0 AND NOT attisdropped;
     shape := concat(shape, primary_key, keys);
-    -- A new table is truncated in place.
+    -- A trigger truncates a new table in place.
     is_whole := (seen.storage <> target.relfilenode OR seen.has_rows AND version = 'empty') IS TRUE;
     is_reshaped := (seen.has_rows AND shape <> seen.shape) IS TRUE AND NOT is_whole;
     IF seen.id IS NULL AND target.relkind = 'r' THEN
@@ -216,17 +216,19 @@ DECLARE number pg_catalog.int8 := pg_catalog.txstore_log_ddl(statement); BEGIN
     RETURN false;
 END $$;
 
--- Runs the DDL of a function in SQL, with the role and the search path of its caller. Without that function
--- in the stack, the sandbox would take the statement for ours.
-CREATE FUNCTION pg_catalog.txstore_run_ddl(statement text) RETURNS bool STRICT LANGUAGE plpgsql AS $$
+-- Runs the DDL of a function in SQL, or a TRUNCATE that `is_adapted`, with the role and the search path of its caller.
+-- Without a user's routine in the stack, the sandbox would take the statement for ours. The block is a subtransaction,
+-- in which TRUNCATE gives even a new table other storage, so that the next checkpoint notices it.
+CREATE FUNCTION pg_catalog.txstore_run_ddl(statement text, is_adapted bool DEFAULT false) RETURNS bool STRICT LANGUAGE plpgsql AS $$
 DECLARE stack pg_catalog.text COLLATE pg_catalog."C"; BEGIN
     GET DIAGNOSTICS stack = PG_CONTEXT;
-    IF stack OPERATOR(pg_catalog.!~) '\nSQL function "(?!txstore_).{1,63}" statement'
+    IF stack OPERATOR(pg_catalog.!~) '\n(SQL function "(?!txstore_).{1,63}" statement|PL/pgSQL function (?!txstore_))'
         OR NOT pg_catalog.txstore_real_current_setting('debug_print_parse')::pg_catalog.bool THEN
         RAISE feature_not_supported USING MESSAGE = 'txstore_run_ddl outside a function: send the statement itself';
     END IF;
-    EXECUTE pg_catalog.txstore_adapted(statement);
+    EXECUTE CASE WHEN is_adapted THEN statement ELSE pg_catalog.txstore_adapted(statement) END;
     RETURN false;
+EXCEPTION WHEN SQLSTATE 'TX003' THEN RAISE;
 END $$;
 
 -- Follows a DISABLE or ENABLE TRIGGER ALL of code, so that the rest of the run has the keys that the replay will have.

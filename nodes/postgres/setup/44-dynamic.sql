@@ -144,7 +144,8 @@ DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) 
         plain := CASE WHEN command IN ('create', 'alter') THEN txstore_with_calls(tokens) ELSE array_to_string(tokens, '') END;
         plain := txstore_without_all_triggers(txstore_without_concurrently(plain), words);
         RETURN format(E'SELECT WHERE pg_catalog.txstore_record(%L, %L);%s\n;SELECT FROM pg_catalog.generate_series(1, pg_catalog.txstore_checkpoint())',
-            array_to_string(tokens, ''), plain, plain);
+            array_to_string(tokens, ''), plain,
+            CASE command WHEN 'truncate' THEN format('SELECT WHERE pg_catalog.txstore_run_ddl(%L, true)', plain) ELSE plain END);
     END IF;
     RETURN array_to_string(tokens, '');
 END $$;

@@ -24,6 +24,12 @@ DO $$ BEGIN DELETE FROM seen; CREATE TABLE drawn (id serial, n int NOT NULL); BE
 SELECT *, nextval('drawn_id_seq'), nextval('items_id_seq') FROM drawn, seen
 DO $$ BEGIN INSERT INTO items (code) VALUES ('before'); ALTER SEQUENCE items_id_seq RESTART 500; INSERT INTO items (code) VALUES ('after'); TRUNCATE drawn RESTART IDENTITY; INSERT INTO drawn (n) VALUES (1); END $$
 SELECT items.id, drawn.id, nextval('items_id_seq') FROM items, drawn WHERE code IN ('before', 'after') ORDER BY 1
+BEGIN
+DO $$ BEGIN DROP TABLE made; PERFORM setval('drawn_id_seq', 50), nextval('items_id_seq'); END $$
+ROLLBACK
+SELECT nextval('drawn_id_seq'), nextval('items_id_seq')
+DO $$ BEGIN DROP TABLE made; PERFORM setval('drawn_id_seq', 7), setval('items_id_seq', 600, false); RAISE 'no'; END $$ -- fails
+SELECT nextval('drawn_id_seq'), nextval('items_id_seq')
 -- The rows fit the table as it is at each point, and its constraints hold.
 DO $$ BEGIN UPDATE items SET code = 'x' || code WHERE n < 3; ALTER TABLE items RENAME TO goods; ALTER TABLE goods ALTER n TYPE numeric(5, 1), DROP token; UPDATE goods SET id = -id, n = n / 2 WHERE n < 5; CREATE INDEX ON goods (lower(code)); DELETE FROM goods WHERE n = 2; ALTER TABLE goods RENAME TO items; END $$
 SELECT id, code, n FROM items WHERE n < 7 OR lower(code) = 'c20'
@@ -67,3 +73,11 @@ SELECT *, obj_description('tenants'::regclass, 'pg_class') FROM north, south, te
 INSERT INTO tenants (name) VALUES ('east'), ('north') -- fails
 CREATE CONSTRAINT TRIGGER later AFTER UPDATE ON tenants INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION provide()
 UPDATE tenants SET name = 'west' WHERE id = 1 -- refused
+CREATE TABLE tree (id int PRIMARY KEY, parent int REFERENCES tree)
+CREATE FUNCTION grow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN IF TG_OP = 'TRUNCATE' THEN INSERT INTO tree VALUES (0); ELSE CREATE TABLE IF NOT EXISTS made (); END IF; RETURN NEW; END $$
+CREATE TRIGGER grow BEFORE INSERT ON tree FOR EACH ROW EXECUTE FUNCTION grow()
+INSERT INTO tree VALUES (1, 2), (2, NULL)
+INSERT INTO tree VALUES (3, 4), (5, NULL) -- fails
+CREATE OR REPLACE TRIGGER grow AFTER TRUNCATE ON tree EXECUTE FUNCTION grow()
+DO $$ BEGIN TRUNCATE tree; TRUNCATE tree; END $$
+TABLE tree
