@@ -43,6 +43,8 @@ MAX_GRANTS = 100  # so many GRANT statements share one schema change
 # No client can use such long names.
 _SAVEPOINT = "replay".ljust(64)
 _ROWS_SAVEPOINT = "replayed rows".ljust(64)
+# These are bad data, violated constraints and pending checks, which the code's run could not see.
+_UNSEEN_ERRORS = ("22", "23", "55006")
 # These details of an error refer to the replayed statement, and would be wrong for the one that the client sent.
 _OF_OWN_TEXT = ("position", STOPPED)
 
@@ -107,8 +109,7 @@ class Replayer:
         except (BadRequest, ConstraintViolation) as error:
             info = error.info
             info.detail = {key: value for key, value in info.detail.items() if key not in _OF_OWN_TEXT}
-            # These classes of SQLSTATEs are bad data and violated constraints, which the code's run could not see.
-            if self._running is None or info.sqlstate[:2] not in ("22", "23") or not recording.may_be_caught:
+            if self._running is None or not info.sqlstate.startswith(_UNSEEN_ERRORS) or not recording.may_be_caught:
                 raise
             detail = {key: value for key, value in info.detail.items() if isinstance(value, str)}
             return ReplayFailure(self._running.record, info.sqlstate, info.message, detail, recording.drawn)

@@ -28,7 +28,7 @@ from txstore.protocol.quoting import quote_literal
 # These are the first words of statements.
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
 _QUERY_CLAUSES = frozenset(("as", "distinct", "from", "where", "order", "limit"))
-_COMMANDS = ("lock", "set", "reset", "listen", "unlisten")
+_COMMANDS = ("lock", "set", "reset", "listen", "unlisten", "analyze", "analyse")
 
 # These two markers enclose what we add to a body. Our pg_get_functiondef leaves out what is between any two of them.
 _EDGE = "/*txstore*/"

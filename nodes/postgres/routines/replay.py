@@ -174,7 +174,7 @@ class ReplayRecorder(Recorder):
         temp_schema = self._database.context.temp_schema
         is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
         if is_misplaced and commands == ["create"]:
-            return "CREATE in a function while the session has a temporary schema: use another session"
+            return "CREATE in a function while the session has a temporary schema: run DISCARD TEMP first"
         record.has_run = self.changes_schema = True
         self._is_exact = False
         return ""

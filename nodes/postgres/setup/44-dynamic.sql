@@ -132,6 +132,10 @@ DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) 
     ELSIF command = 'notify' AND has_channel
         AND (cardinality(words) = 2 OR cardinality(words) = 4 AND words[3] = ',' AND words[4] ~* $r$^('.*|e'([^'\\]|\\.|'')*'$)$r$) THEN
         RETURN format('SELECT WHERE pg_catalog.pg_notify(%L, %s) IS NULL', (parse_ident(words[2]))[1]::name, coalesce(words[4], ''''''));
+    ELSIF command IN ('analyze', 'analyse') AND array_to_string(words, ' ') COLLATE "C" !~ '[();]' THEN
+        -- Statistics renew themselves, so the tables only have to exist.
+        RETURN format('SELECT WHERE %L::pg_catalog.text[]::pg_catalog.regclass[] IS NULL', string_to_array(
+            array_to_string(words[CASE lower(words[2] COLLATE "C") WHEN 'verbose' THEN 3 ELSE 2 END:], ' '), ' , '));
     ELSIF command IN ('set', 'reset', 'lock') THEN
         plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE txstore_plain_token(t) END, '' ORDER BY n)
             FROM unnest(tokens) WITH ORDINALITY AS u (t, n);
@@ -154,7 +158,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_adapted(script text) RETURNS text STABLE STRICT LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE token text COLLATE "C"; before text COLLATE "C" := ''; is_in_body bool := false; tokens text[] := '{}'; adapted text[]; BEGIN
-    IF script COLLATE "C" !~* ('(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|create|alter|drop|comment|grant|revoke|truncate|refresh)\M'
+    IF script COLLATE "C" !~* ('(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|analy[sz]e|create|alter|drop|comment|grant|revoke|truncate|refresh)\M'
         '|\m(current_(time|date|catalog)|localtime|session_user)') THEN
         RETURN script;
     END IF;
@@ -173,7 +177,7 @@ DECLARE token text COLLATE "C"; before text COLLATE "C" := ''; is_in_body bool :
     RETURN array_to_string(adapted || txstore_adapted_statement(tokens), ';');
 END $$;
 
--- Runs a SET, RESET, LOCK TABLE, NOTIFY or LISTEN of a function in SQL. The sandbox takes its statements for ours, so it must run
+-- Runs a SET, RESET, LOCK TABLE, NOTIFY, LISTEN or ANALYZE of a function in SQL. The sandbox takes its statements for ours, so it must run
 -- nothing but a call that txstore_adapted_statement has made. It has the role and the search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_run_command(statement text) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
     IF NOT pg_catalog.txstore_real_current_setting('debug_print_parse')::pg_catalog.bool THEN  -- its plan would hide the effect
@@ -186,7 +190,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_call_for(statement text) RETURNS text LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE call text := txstore_adapted_statement(txstore_tokens(statement)); BEGIN
-    IF statement COLLATE "C" !~* '^ *((re)?set|lock|notify|(un)?listen)\M' OR NOT starts_with(call, 'SELECT WHERE ') THEN
+    IF statement COLLATE "C" !~* '^ *((re)?set|lock|notify|(un)?listen|analy[sz]e)\M' OR NOT starts_with(call, 'SELECT WHERE ') THEN
         PERFORM txstore_refuse(format('this command in a function (%s): send it by itself', left(trim(statement), 200)));
     END IF;
     RETURN call;
