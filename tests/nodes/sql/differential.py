@@ -128,19 +128,19 @@ def _loader(parse: Callable[[str], Any]) -> type[Loader]:
     return type("Parsing", (Loader,), {"load": lambda _, data: parse(bytes(data).decode())})
 
 
-def _parse_timestamp(text: str) -> datetime | str:
-    """Python has no value for an infinite time, or for one outside the years 1 to 9999."""
+def _parse_timestamp(text: str, separator: str = " ") -> datetime | str:
+    """Python has no value for an infinite time, or for one outside the years 1 to 9999. A client gets their texts."""
     try:
         found = datetime.fromisoformat(text)
     except ValueError:
-        return text
+        return text.replace(" ", separator, 1)
     return found.astimezone(UTC) if found.tzinfo else found.isoformat()
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {
     "json": partial(json.loads, parse_float=JsonFloat),
     "jsonb": partial(json.loads, parse_float=JsonFloat),
-    "timestamp": _parse_timestamp,
+    "timestamp": partial(_parse_timestamp, separator="T"),
     "timestamptz": _parse_timestamp,
     "time": lambda text: text.ljust(15, "0") if "." in text else text,
 }

@@ -133,7 +133,16 @@ def test_an_insert_of_unnested_arrays_gets_postgresqls_answer(databases):
     assert not difference(*databases.query("SELECT * FROM t"), is_ordered=False)
 
 
-def test_a_clients_array_is_a_list_of_keys_unless_only_postgresql_can_read_it(databases):
+def test_a_clients_array_is_a_list_of_keys(nodes):
+    databases = nodes("event loop")
+    databases.clear()
+    databases.run("CREATE TABLE t (id BIGINT PRIMARY KEY)")
+    explained = databases.ours.explain("SELECT * FROM t WHERE id = ANY($1::int2[]::bigint[])", [[1, 2]])
+    assert "by key" in explained
+    assert "PostgreSQL" not in explained
+
+
+def test_a_clients_array_finds_the_rows_that_postgresql_finds(databases):
     databases.run("CREATE TABLE t (id BIGINT PRIMARY KEY, a INT UNIQUE, s VARCHAR(3))")
     databases.run("INSERT INTO t SELECT i, nullif(i, 3), 's' || i FROM generate_series(1, 9) AS i")
     statements = [
@@ -144,9 +153,6 @@ def test_a_clients_array_is_a_list_of_keys_unless_only_postgresql_can_read_it(da
         "UPDATE t SET a = a WHERE id = 2 AND NOT a = ANY($1::int[])",
     ]
     arrays = [[1, 3, 1], [], [2, None], None, "{{1},{2}}", "[2:3]={1,2}", [40_000], list(range(2, 2_000))]
-    explained = databases.ours.explain(statements[0], [[1, 2]])
-    assert "by key" in explained
-    assert "PostgreSQL" not in explained
     for sql, array in product(statements, arrays):
         assert not difference(*databases.query(sql, [array]), is_ordered=False), (sql, array)
     assert not difference(*databases.query("SELECT id FROM t WHERE s = ANY($1)", [["2", "s3", "long"]]), False)
