@@ -132,6 +132,7 @@ def test_the_wanted_index_ends_the_scan(server: SimServer, sql: str) -> None:
     assert server.driver.gateway.catalog.table(scan.table).version != scan.version
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("result", ["id", "md5(kind::text)", "count(*)"], ids=["pushdown", "gathered", "count"])
 def test_a_scan_of_a_cached_table_counts_all_its_rows(result: str) -> None:
     with lockstep(*SETUP[3:5], roles_sql(), "GRANT ALL ON events TO app", table_cache_rows=ROWS) as cluster:

@@ -94,7 +94,7 @@ class Restore:
         return found
 
 
-@pytest.mark.parametrize("adopts", [True, False], ids=["table", "store"])
+@pytest.mark.parametrize("adopts", [long(True), False], ids=["table", "store"])
 @pytest.mark.parametrize(("victims", "step"), [(NODES, 6), long(NODES, 1), long((1,), 1)])
 def test_a_crash_leaves_all_or_nothing_of_a_restore(adopts: bool, victims: tuple[int, ...], step: int) -> None:
     with restoring_cluster() as cluster:

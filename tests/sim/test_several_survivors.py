@@ -192,7 +192,8 @@ REMAINING = {
 }
 
 
-@pytest.mark.parametrize("known_from", ["stores", "logs", pytest.param("archive", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("known_from", ["stores", "logs", "archive"])
 def test_a_later_revoke_or_change_of_the_owner_stays(known_from: str) -> None:
     with five_nodes() as cluster:
         for sql in (roles_sql(), *GRANTS):

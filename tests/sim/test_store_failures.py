@@ -104,6 +104,7 @@ def test_a_follower_whose_store_has_fallen_back_serves_no_stale_read(seed: int, 
         simulation.cluster.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [7, 8, 9])
 def test_a_follower_whose_store_has_fallen_back_does_not_lead(seed: int) -> None:
     """The follower got no error and has written nothing since. As leader it would serve old data and diverge."""

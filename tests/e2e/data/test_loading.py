@@ -552,8 +552,9 @@ def test_the_command_says_how_to_continue(client: Cluster, web: WebServer, tmp_p
     assert web.manage("unload", name, "-", "--format", "csv") == file.read_text() + "\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
-    ("number", "is_emptied"), [(signal.SIGKILL, False), long(signal.SIGTERM, False), long(signal.SIGHUP, True)]
+    ("number", "is_emptied"), [(signal.SIGKILL, False), (signal.SIGTERM, False), (signal.SIGHUP, True)]
 )
 def test_a_command_that_a_signal_has_stopped_stores_each_row_once_when_it_runs_again(
     client: Cluster, web: WebServer, local_cluster: LocalCluster, tmp_path: Path, number: int, is_emptied: bool

@@ -394,6 +394,7 @@ def test_an_abandoned_prepared_transaction_is_resolved(
     assert testbed.balance("billing", 14) == 100
 
 
+@pytest.mark.long
 def test_a_request_with_a_lock_does_not_pass_a_commit_that_is_half_done(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:

@@ -361,6 +361,7 @@ def test_an_upsert_of_an_ordinary_role_finds_a_generated_key(mallory):
     assert mallory.execute("SELECT id, mail FROM mails ORDER BY id").fetchall() == [(1, "was"), (3, "ann")]
 
 
+@pytest.mark.long
 def test_a_restore_runs_no_code_and_keeps_the_owner_and_the_stored_values(server, admin, mallory, tmp_path):
     mallory.execute("""SET search_path = mine; CREATE TYPE state AS ENUM ('void');
         CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql

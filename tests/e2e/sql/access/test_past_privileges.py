@@ -85,8 +85,8 @@ OTHERS_VIEW = f"{VIEW}; ALTER VIEW shown OWNER TO {{other}}"
     [
         ([], TO_USER, QUERY),
         ([TO_TEAM], JOIN, QUERY),
-        ([], "GRANT readers TO {user}", QUERY),
-        ([OTHERS_VIEW, TO_TEAM], "GRANT {team} TO {other}", "TABLE shown"),
+        long([], "GRANT readers TO {user}", QUERY),
+        long([OTHERS_VIEW, TO_TEAM], "GRANT {team} TO {other}", "TABLE shown"),
         long([], "GRANT SELECT ON people TO PUBLIC", QUERY),
         long(["GRANT SELECT (id) ON people TO {user}"], "GRANT SELECT (ssn) ON people TO {user}", QUERY),
         long(["GRANT SELECT (id) ON people TO {user}"], TO_USER, QUERY),
