@@ -915,8 +915,13 @@ def test_the_archive_serves_when_the_store_has_forgotten_rows_and_id(tmp_path: P
         def is_forgotten() -> bool:
             log.extend()
             client.execute("UPDATE audit SET line = line")  # an idle shard forgets nothing
-            with suppress(SnapshotTooOld):
+            try:
                 return not preview(client, ts)
+            except SnapshotTooOld:
+                pass
+            except BadRequest as error:  # the history may also end in the middle of the preview
+                if not isinstance(error.__cause__, SnapshotTooOld):
+                    raise
             return client.txn_status(wrong).state == "expired"
 
         eventually(is_forgotten)
