@@ -138,7 +138,8 @@ READS = [
         WHERE show_id = :show"""),
     Shape("Django's list of tables", """
         SELECT c.relname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-        WHERE c.relkind = 'v' AND n.nspname = 'public' AND pg_catalog.pg_table_is_visible(c.oid) ORDER BY 1"""),
+        WHERE c.relkind = 'v' AND n.nspname = 'public' AND pg_catalog.pg_table_is_visible(c.oid)
+        AND c.relname !~ '^pg_stat_statements' ORDER BY 1"""),
     Shape("full-text search with GIN", """
         SELECT p.id, ts_rank(p.words, to_tsquery('simple', :prefix)) FROM products p WHERE p.words @@
         to_tsquery('simple', :prefix) ORDER BY 2 DESC, 1 LIMIT 21"""),

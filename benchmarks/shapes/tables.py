@@ -105,7 +105,9 @@ def fill(dsn: str, orders: int) -> None:
 
 def checksums(dsn: str) -> dict[str, object]:
     """Returns a checksum of each table's rows."""
-    query = "SELECT count(*), sum(hashtext(t::text)) FROM {} t"
+    queries = {name: f"SELECT count(*), sum(hashtext(t::text)) FROM {name} t" for name in NAMES}
+    # An UPDATE of several rows fires their triggers in any order, which decides which of the ids each one gets.
+    queries["stock_changes"] = "SELECT count(*), sum(id), sum(hashtext((product_id, units)::text)) FROM stock_changes"
     with psycopg.connect(dsn, autocommit=True) as connection:
         connection.execute("SET TimeZone = 'UTC'")
-        return {name: connection.execute(query.format(name)).fetchall() for name in NAMES}
+        return {name: connection.execute(query).fetchall() for name, query in queries.items()}
