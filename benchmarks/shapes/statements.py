@@ -122,7 +122,7 @@ READS = [
         SELECT o.id FROM orders o WHERE o.show_id = :show AND (o.id IN (SELECT u.id FROM orders u WHERE
         upper(u.email::text) LIKE upper(:pattern)) OR o.id IN (SELECT u.order_id FROM lines u WHERE
         upper(u.guest::text) LIKE upper(:pattern))) ORDER BY o.placed DESC LIMIT 25"""),
-    Shape("health check", "SELECT 1"),
+    Shape("SELECT without a table", "SELECT :new::bigint"),
     Shape("exists() by an index", "SELECT 1 AS a FROM orders WHERE show_id = :show AND state = 'n' LIMIT 1"),
     Shape("latest() of a large table", "SELECT * FROM logs ORDER BY at DESC, id DESC LIMIT 1"),
     Shape("OR of two keys", "SELECT * FROM customers WHERE id = :customer OR email = :email"),
