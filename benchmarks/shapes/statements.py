@@ -124,22 +124,22 @@ READS = [
         upper(u.guest::text) LIKE upper(:pattern))) ORDER BY o.placed DESC LIMIT 25"""),
     Shape("SELECT without a table", "SELECT :new::bigint"),
     Shape("exists() by an index", "SELECT 1 AS a FROM orders WHERE show_id = :show AND state = 'n' LIMIT 1"),
-    Shape("latest() of a large table", "SELECT * FROM logs ORDER BY at DESC, id DESC LIMIT 1"),
+    Shape("latest() of a large table", "SELECT * FROM logs WHERE at < :placed ORDER BY at DESC, id DESC LIMIT 1"),
     Shape("OR of two keys", "SELECT * FROM customers WHERE id = :customer OR email = :email"),
     Shape("regular expression, no index", "SELECT id FROM customers WHERE name ~* :name ORDER BY id LIMIT 10"),
     Shape("distinct() over a join, first page", """
         SELECT DISTINCT o.id, o.code FROM orders o JOIN lines l ON l.order_id = o.id WHERE l.item_id = :item
         ORDER BY o.id LIMIT 20"""),
     Shape("parents without children, first page", """
-        SELECT o.id FROM orders o LEFT JOIN payments y ON y.order_id = o.id WHERE y.id IS NULL ORDER BY o.id
-        LIMIT 20"""),
+        SELECT o.id FROM orders o LEFT JOIN payments y ON y.order_id = o.id WHERE y.id IS NULL AND o.id > :order
+        ORDER BY o.id LIMIT 20"""),
     Shape("counts with FILTER", """
         SELECT count(*) FILTER (WHERE state = 'n'), count(*) FILTER (WHERE state = 'p') FROM orders
         WHERE show_id = :show"""),
     Shape("Django's list of tables", """
         SELECT c.relname::text FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
         WHERE c.relkind = 'v' AND n.nspname = 'public' AND pg_catalog.pg_table_is_visible(c.oid)
-        AND c.relname !~ '^pg_stat_statements' ORDER BY 1"""),
+        AND c.relname !~ '^pg_stat_statements' AND c.relname::text <> :text ORDER BY 1"""),
     Shape("full-text search with GIN", """
         SELECT p.id, ts_rank(p.words, to_tsquery('simple', :prefix)) FROM products p WHERE p.words @@
         to_tsquery('simple', :prefix) ORDER BY 2 DESC, 1 LIMIT 21"""),

@@ -140,9 +140,9 @@ def test_values_are_not_given_back_after_another_session_has_drawn(call: str, va
     with new_session() as session:
         holder = session.server.connect()
         for n in (1, 2):
-            session.run(f"INSERT INTO price VALUES (1{n}, {n})")
+            session.run(f"INSERT INTO price VALUES (1{n}, {n}) ON CONFLICT DO NOTHING")
         holder.run("BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT * FROM price WHERE id = 20")
-        session.send("INSERT INTO price VALUES (20, 0)")
+        session.send("INSERT INTO price VALUES (20, 0) ON CONFLICT DO NOTHING")  # it waits before its run counts
         session.server.cluster.run(SECOND // 2)
         assert holder.run(f"SELECT {call}; COMMIT")[0] == [str(value)]
         assert session.answers() == ["INSERT 0 1"]
