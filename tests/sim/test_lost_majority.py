@@ -316,7 +316,12 @@ def test_later_schema_changes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) ->
             assert run([("schema", [sql])]).results[0].rows == rows
 
 
-def test_a_point_whose_history_is_gone_is_refused() -> None:
+def test_a_point_whose_history_is_gone_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node holds no history here. Otherwise the timing would decide whether it does so in time."""
+    initialize = RecoveryPoints.__init__
+    monkeypatch.setattr(
+        RecoveryPoints, "__init__", lambda self, driver, hold: initialize(self, driver, lambda *_: None)
+    )
     _, rebuilt = _lagging(Constants(history_kept_ms=1_000, watermark_every_ms=300), ("DELETE FROM notes",))
     with closing(rebuilt.stores):
         assert "keeps no history that old" in rebuilt.rebuild.obstacle
