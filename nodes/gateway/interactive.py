@@ -49,7 +49,8 @@ from nodes.recorders.activity import BULK_ROWS, TIMED_OUT, RequestKind, Tally, o
 from nodes.recorders.passwords import without_password
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT, text_of
 from nodes.sql.interruptions import stopped_statement
-from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (

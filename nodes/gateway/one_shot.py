@@ -52,7 +52,8 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.recorders.trace import AttemptRecord, text_of
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import TableDef

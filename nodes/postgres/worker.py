@@ -28,7 +28,8 @@ from nodes.sql.binding import Binder
 from nodes.sql.databases import database_def
 from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.past_privileges import Reader
-from nodes.sql.plan import BoundStatement, PlanKind, PreparedRequest
+from nodes.sql.plans.bound import BoundStatement, PreparedRequest
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import WORKER_CACHE_BYTES, PlanCache, PlanKey, fitted, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
 from nodes.sql.shard_map import ShardMap

@@ -29,7 +29,7 @@ from nodes.core.txn.messages import RefusalCause
 from nodes.recorders.passwords import CUT, without_password
 from nodes.recorders.waterfall import Waterfall
 from nodes.sql.fragments import Fragment
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from txstore.protocol import ids
 from txstore.protocol.namespaces import DEFAULT_DATABASE
 from txstore.protocol.requests import Statement, StatementText, TraceStep, TxnFilter, TxnState, TxnSummary

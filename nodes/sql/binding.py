@@ -1,7 +1,7 @@
 """Binds a plan to its parameters and returns the shards' fragments. Every statement takes this hot path.
 
 Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest. Start reading at
-`Binder`, which prepare.py keeps for each plan. plan.py explains the *pool* of values and the *lock tree*.
+`Binder`, which prepare.py keeps for each plan. plans/ explains the *pool* of values and the *lock tree*.
 
 *Invariants*: only `nodes.sql.keys` maps keys to slots. A key that contains NULL matches no row and is not locked.
 """
@@ -19,22 +19,11 @@ from nodes.sql import keys
 from nodes.sql.fragments import Fragment
 from nodes.sql.literals import SplitText, as_parameter, has_plain_form
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
-from nodes.sql.plan import (
-    EXPLAIN_COLUMNS,
-    MAX_INSERTED_ROWS,
-    BoundStatement,
-    GatherPlan,
-    GatherStatement,
-    InlineInsert,
-    InsertPlan,
-    KeyRoute,
-    MergePlan,
-    Plan,
-    PlanKind,
-    PlanLabels,
-    SearchPlan,
-    ShardSql,
-)
+from nodes.sql.plans.bound import BoundStatement, GatherStatement, MergePlan, PlanLabels
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.inline import MAX_INSERTED_ROWS, InlineInsert
+from nodes.sql.plans.kinds import EXPLAIN_COLUMNS, Plan, PlanKind
+from nodes.sql.plans.pushdown import InsertPlan, KeyRoute, SearchPlan, ShardSql
 from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
@@ -94,7 +83,7 @@ class ParameterEncoder:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
     def values(self, params: Params, now: int, statement_us: int, as_text: bool) -> list[Value]:
-        """Returns the parameters in order and in the engine's form, followed by the two clocks (`plan.CLOCKS`).
+        """Returns the parameters in order and in the engine's form, followed by the two clocks (`CLOCKS`).
 
         `now` is the transaction's time and `statement_us` the statement's, in microseconds since 1970. With `as_text`,
         the parameters are PostgreSQL's texts. Raises BadRequest for an invalid value, with 42P02 for too few and 08P01

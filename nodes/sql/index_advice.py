@@ -26,7 +26,8 @@ from nodes.sql.gather.reads import compared_of, index_search
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.outline import generic_filter, usable_equalities
-from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, IndexGain, Scan, WantedIndex
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, IndexedTable, Scan
+from nodes.sql.plans.kinds import IndexGain, WantedIndex
 from nodes.sql.pushdown.operators import case_template
 from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind, IndexDef, IndexKey, TableDef
 from nodes.sql.tree import Node

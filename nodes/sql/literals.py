@@ -16,7 +16,7 @@ from itertools import islice
 import msgspec
 
 from nodes.sql import schema
-from nodes.sql.plan import Template
+from nodes.sql.plans.kinds import Template
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
 from nodes.sql.values.text_format import is_small_number

@@ -17,7 +17,7 @@ from nodes.sql.gather import indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.values import foreign_keys
 from txstore.protocol.requests import Value
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 from nodes.sql.gather.costs import best_index
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import EqualityFilter, GatherPlan, InsertPlan, Plan, Scan, SearchPlan
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, Scan
+from nodes.sql.plans.kinds import Plan
+from nodes.sql.plans.pushdown import InsertPlan, SearchPlan
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 
 MAX_CHARACTERS = 1_000

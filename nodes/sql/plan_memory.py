@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import astuple, force_setattr
 
-from nodes.sql.plan import Plan
+from nodes.sql.plans.kinds import Plan
 from nodes.sql.schema import TableDef
 from txstore.protocol.requests import Column
 

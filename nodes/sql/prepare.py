@@ -17,8 +17,10 @@ from nodes.sql.binding import Binder
 from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, split_text
-from nodes.sql.plan import BoundStatement, Caller, GatherPlan, Plan, PlanKind, PreparedRequest, Template
 from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
+from nodes.sql.plans.bound import BoundStatement, Caller, PreparedRequest
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.kinds import Plan, PlanKind, Template
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_LENGTH, ParameterStyle, style_of

@@ -16,7 +16,7 @@ from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
 from nodes.grammar import Syntax, by_keywords, syntax_of
-from nodes.sql.plan import ExplainFormat
+from nodes.sql.plans.kinds import ExplainFormat
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import classifier

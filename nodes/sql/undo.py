@@ -16,7 +16,8 @@ from nodes.sql.gather.constraints import ForeignKeySide
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import GatherStatement, IndexedTable
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.undo import ChangedRows, Findings, KeyColumns, KeyKind, RowChange, ValueCount

@@ -14,7 +14,8 @@ from functools import lru_cache
 import apsw
 
 from nodes.sql.fragments import ShardRows
-from nodes.sql.plan import MATCHES, BoundStatement, MergePlan
+from nodes.sql.plans.bound import BoundStatement, MergePlan
+from nodes.sql.plans.pushdown import MATCHES
 from nodes.sql.pushdown.planner import GATHERED
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.sql.values.functions import close_scratch_connection, scratch_connection

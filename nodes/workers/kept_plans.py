@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from nodes.lru import LruCache
 from nodes.postgres.execution.evaluation import EvaluateGathered
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.workers.tasks import WorkerTask
 from txstore.protocol.requests import Column
 

@@ -62,7 +62,7 @@ from nodes.sql.gather.steps import (
 )
 from nodes.sql.gather.union_choice import ChooseUnions, UniteKeys
 from nodes.sql.moving import MatchRows, RowSearch
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.sampling import ComputeStatistics
 from nodes.sql.schema import EntryKind
 from nodes.sql.undo import CountQuery, CountRows, LocateChanged

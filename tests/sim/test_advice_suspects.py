@@ -10,7 +10,8 @@ import pytest
 
 from nodes.gateway.statistics.collector import PERIOD_TICKS
 from nodes.gateway.statistics.loops import QUIET_TICKS, LoopFinder
-from nodes.sql.plan import BoundStatement, MergePlan, PlanKind, RunOutcome
+from nodes.sql.plans.bound import BoundStatement, MergePlan, RunOutcome
+from nodes.sql.plans.kinds import PlanKind
 from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession, reported_periods

@@ -19,7 +19,8 @@ from nodes.postgres.planning.analysis import analyse
 from nodes.postgres.worker import with_database
 from nodes.sql.binding import Binder
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
-from nodes.sql.plan import BoundStatement, Plan
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.kinds import Plan
 from nodes.sql.schema import SYSTEM_TABLE, Change, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import ParameterStyle, style_of

@@ -45,7 +45,8 @@ from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_che
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
 from nodes.sql.gather.rows import Row
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
-from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.gathered import TriggerEvent
 from nodes.sql.schema import NO_LAYER, CatalogLayer, ConstraintTiming, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol import notifications

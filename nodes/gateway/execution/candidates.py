@@ -18,7 +18,8 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.steps import LimitCandidates, PlanRead
 from nodes.sql.gather.token_queries import QueryUnion
 from nodes.sql.gather.token_searches import Candidates
-from nodes.sql.plan import GatherStatement, TokenSearch
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import TokenSearch
 from nodes.sql.schema import TableDef
 from txstore.errors import SnapshotTooOld
 

@@ -59,7 +59,8 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.locks import RowLocks, WaitPolicy
-from nodes.sql.plan import GatherPlan, PlanKind, Scan, TriggerEvent
+from nodes.sql.plans.gathered import GatherPlan, Scan, TriggerEvent
+from nodes.sql.plans.kinds import PlanKind
 from txstore.errors import ConstraintViolation, LockNotAvailable, TooLarge
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES

@@ -14,7 +14,10 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.state import Execution
 from nodes.sql.databases import next_markers, require_database
-from nodes.sql.plan import CLOCKS, BoundStatement, GatherPlan, GatherStatement, MergePlan, PlanKind
+from nodes.sql.plans.bound import BoundStatement, GatherStatement, MergePlan
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import CLOCKS
 from txstore.protocol.requests import Result, Statement
 
 MAX_FIRED_NOTICES = 1_000  # further notices are dropped

@@ -16,7 +16,7 @@ import msgspec
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.changer import commit_internal_change, ddl_request
 from nodes.gateway.execution.services import Services
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.schema import OnCommit
 from txstore.errors import ConstraintViolation, StoreError
 from txstore.protocol import notifications

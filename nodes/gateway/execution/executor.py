@@ -73,7 +73,9 @@ from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.fragments import ShardRows
 from nodes.sql.inline.evaluation import NeedsPostgres
 from nodes.sql.interruptions import SelectWrites, stopped_statement
-from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, PlanKind
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import Aggregation
 from nodes.workers.tasks import results_too_large
 from txstore.errors import NotSupported, SnapshotTooOld, StoreError, TooLarge
 from txstore.protocol.effects import Effect

@@ -17,7 +17,7 @@ from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan, context_of
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import PlanRead
-from nodes.sql.plan import EqualityFilter, IndexedTable, Scan
+from nodes.sql.plans.gathered import EqualityFilter, IndexedTable, Scan
 from nodes.sql.schema import TableDef
 from txstore.errors import SnapshotTooOld, TooLarge
 from txstore.protocol.requests import Value

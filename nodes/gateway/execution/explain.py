@@ -28,15 +28,9 @@ from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather.reads import together
-from nodes.sql.plan import (
-    EXPLAIN_COLUMNS,
-    BoundStatement,
-    ExplainFormat,
-    InlineInsert,
-    InlineSelect,
-    InlineUpdate,
-    PlanKind,
-)
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.inline import InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.plans.kinds import EXPLAIN_COLUMNS, ExplainFormat, PlanKind
 from nodes.sql.row_counts import counted_rows, counting_fragment, search_of_write
 from nodes.sql.schema import TableDef
 from nodes.sql.values import types

@@ -24,7 +24,7 @@ from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plans.gathered import GatherPlan
 from txstore.errors import ErrorInfo
 
 # Partners may be foreign rows in turn. After so many tries, a scan reads all rows that its own filter lets pass.

@@ -13,7 +13,8 @@ from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.sql.gather.aggregates import AggregateEntries, AggregateRows, Fragments
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.steps import IndexLookup, PlanRead
-from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.pushdown import Aggregation
 from nodes.sql.schema import TableDef
 from txstore.protocol.requests import Results
 from txstore.protocol.workload import EvaluatedBy

@@ -23,7 +23,8 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.inline.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.inline.searches import SelectRun, search_operators
 from nodes.sql.inline.writes import ChangeRun, InsertRun, UpdateRun
-from nodes.sql.plan import BoundStatement, GatherStatement, InlineChange, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.inline import InlineChange, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge

@@ -26,7 +26,10 @@ from nodes.gateway.execution.statements import keys_written_by
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import Aggregation, BoundStatement, GatherStatement, InlineInsert, InlineUpdate, PlanKind
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.inline import InlineInsert, InlineUpdate
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import Aggregation
 from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation, Results
 

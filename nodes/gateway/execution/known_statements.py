@@ -30,7 +30,10 @@ from nodes.pgwire.encodings import UTF8
 from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.literals import SplitText, split_text
-from nodes.sql.plan import BoundStatement, Caller, GatherPlan, InlineSelect, PlanKind
+from nodes.sql.plans.bound import BoundStatement, Caller
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.inline import InlineSelect
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from txstore.errors import StoreError

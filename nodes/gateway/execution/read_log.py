@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.schema import TableDef
 
 CACHED = "cached table"

@@ -11,7 +11,7 @@ from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.sql.gather import costs
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows, PlanRead
-from nodes.sql.plan import EqualityFilter
+from nodes.sql.plans.gathered import EqualityFilter
 
 MIN_TABLE_ROWS = 300  # one scan of a smaller table is faster than a read for each level
 MAX_LEVELS = 50

@@ -32,7 +32,8 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.interruptions import STOPPED
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.moving import Matches, RowSearch
-from nodes.sql.plan import GatherStatement, PlanKind
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import EntryKind
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported

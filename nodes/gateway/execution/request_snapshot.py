@@ -15,7 +15,7 @@ from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.services import Services
 from nodes.gateway.failures.errors import StalePlan
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.privileges import ROLES_ENTRY
 from nodes.sql.schema import TableDef
 from txstore.errors import UNDEFINED_TABLE, BadRequest, SnapshotTooOld, StoreError

@@ -20,7 +20,8 @@ from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH
 from nodes.sql.gather.pages import NextRows, PageCursor, read_cursor
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import PlanRead, RereadRows
-from nodes.sql.plan import CLOCKS, IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
+from nodes.sql.plans.pushdown import CLOCKS
 from txstore.errors import TooLarge
 from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, PageRequest, Result
 

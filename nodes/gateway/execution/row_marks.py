@@ -25,7 +25,7 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import NewRows, RereadRows
 from nodes.sql.interruptions import stopped_statement
 from nodes.sql.locks import LockMode, WaitPolicy
-from nodes.sql.plan import GatherPlan, Scan
+from nodes.sql.plans.gathered import GatherPlan, Scan
 
 Fetch = Callable[[list[ReadPlan]], Awaitable[Sequence[Fetched | None]]]
 

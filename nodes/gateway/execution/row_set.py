@@ -18,7 +18,7 @@ from nodes.gateway.failures.errors import StalePlan
 from nodes.postgres.client.temp_files import WriteTempFile, directory_of
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
-from nodes.sql.plan import TimeInput
+from nodes.sql.plans.gathered import TimeInput
 from txstore.errors import StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 

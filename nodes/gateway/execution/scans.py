@@ -28,7 +28,8 @@ from nodes.sql.gather.planner import searches_index
 from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
 from nodes.sql.gather.steps import CountOwnResults, EstimateScans, PlanRead, TakeTopN
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import GatherStatement, IndexedTable, Scan, TopN
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import IndexedTable, Scan, TopN
 from txstore.errors import TooLarge
 
 INCOMPLETE_MARGIN = 2  # `_cut` keeps this many times the rows of a LIMIT, if a filter or a join may still discard some

@@ -37,7 +37,7 @@ from nodes.gateway.tasks import Deadlines, Future, Task
 from nodes.sql import sequences
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import unpack
-from nodes.sql.plan import GatherStatement
+from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.schema import SequenceState, TableDef
 from nodes.sql.sequences import SequenceUpdate, after, arbitrary_value
 from txstore.errors import StoreError, Unavailable

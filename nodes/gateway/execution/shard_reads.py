@@ -32,7 +32,8 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.moving import RowSearch
-from nodes.sql.plan import BoundStatement, IndexedTable
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.undo import CountQuery

@@ -27,7 +27,9 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.inline.writes import InsertRun, UpdateRun
-from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineUpdate, PlanKind
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
+from nodes.sql.plans.inline import InlineInsert, InlineUpdate
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, OnCommit
 from nodes.sql.time_budget import length_of
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError

@@ -19,7 +19,7 @@ from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BoundStatement, GatherStatement
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.requests import Result
 

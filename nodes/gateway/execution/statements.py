@@ -41,7 +41,9 @@ from nodes.sql.gather.reads import VALUE_BYTES, ReadContext
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
-from nodes.sql.plan import BoundStatement, InlineUpdate, Plan, PlanKind, PlannedStatement, PreparedRequest
+from nodes.sql.plans.bound import BoundStatement, PlannedStatement, PreparedRequest
+from nodes.sql.plans.inline import InlineUpdate
+from nodes.sql.plans.kinds import Plan, PlanKind
 from nodes.sql.prepare import CatalogLookup, PlanCache, add_options, check_reserved_table, has_long_values, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.shard_map import ShardMap

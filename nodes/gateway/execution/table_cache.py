@@ -35,7 +35,8 @@ from nodes.sql.fragments import FeedPart, FeedScan, Fragment
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.plan import BoundStatement, GatherPlan, IndexedTable, Scan
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable, Scan
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES

@@ -24,7 +24,7 @@ from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.ddl.planner import DdlPlan, Fill
 from nodes.sql.interruptions import FIRES_TRIGGERS
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import OnCommit
 from txstore.errors import NotSupported, StoreError

@@ -14,7 +14,9 @@ from nodes.sql.gather import union_choice
 from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.gather.union_choice import ChooseUnions, FoundKeys, UniteKeys
-from nodes.sql.plan import GatherPlan, GatherStatement, InlineChange, InlineSelect, KeySearch
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan, KeySearch
+from nodes.sql.plans.inline import InlineChange, InlineSelect
 from nodes.sql.schema import TableDef
 from txstore.errors import SnapshotTooOld, TooLarge
 

@@ -16,7 +16,7 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.encodings import Encoding
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 

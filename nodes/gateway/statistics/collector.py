@@ -25,7 +25,8 @@ from nodes.gateway.statistics.totals import CumulativeCounters
 from nodes.messages import LockWaited
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import INTENTION_MODES
-from nodes.sql.plan import BoundStatement, IndexGain, PlanKind, PreparedRequest, WantedIndex
+from nodes.sql.plans.bound import BoundStatement, PreparedRequest
+from nodes.sql.plans.kinds import IndexGain, PlanKind, WantedIndex
 from nodes.sql.prepare import RESERVED_PREFIX, caller_of
 from nodes.sql.schema import TableDef
 from txstore.errors import StoreError

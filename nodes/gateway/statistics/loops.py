@@ -21,7 +21,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.kinds import PlanKind
 from txstore.protocol.sqlcommenter import tags_of
 from txstore.protocol.workload import LoopCounts
 

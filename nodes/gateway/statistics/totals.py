@@ -15,7 +15,8 @@ from copy import copy
 
 from nodes.gateway.catalog.committed import Catalog
 from nodes.sql.databases import all_databases, database_def, find_database
-from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.kinds import PlanKind
 from txstore.errors import Conflict, StoreError
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.totals import DatabaseTotals, NodeTotals, StatementsReset, StatementTotals, TotalsKey, evict

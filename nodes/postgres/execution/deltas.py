@@ -5,7 +5,7 @@ from __future__ import annotations
 from nodes.postgres import loader
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import TableDef
 
 

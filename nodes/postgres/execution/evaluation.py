@@ -56,7 +56,9 @@ from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import PackedRows, Row
-from nodes.sql.plan import ExplainFormat, GatherStatement, IndexedTable, Scan, TimeInput
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import IndexedTable, Scan, TimeInput
+from nodes.sql.plans.kinds import ExplainFormat
 from nodes.sql.schema import NO_LAYER, ROUTINES, CatalogLayer, SequenceState, TableDef
 from nodes.sql.text import uses_name
 from nodes.sql.values import types

@@ -27,7 +27,7 @@ from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from txstore.protocol.quoting import quote_literal
 
 # These limit a batch of changed rows.

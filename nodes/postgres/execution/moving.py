@@ -28,7 +28,7 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.moving import Matches, RowSearch, matched_rows
-from nodes.sql.plan import GatherStatement
+from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.schema import NO_LAYER, CatalogLayer, TableDef
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ExpectationFailed, NotSupported

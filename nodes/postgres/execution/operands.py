@@ -15,7 +15,7 @@ from nodes.postgres.client.connection import PostgresConnection
 from nodes.postgres.session.context import enter_sql
 from nodes.postgres.worker import with_database
 from nodes.sql.gather.token_queries import QueryBuilder, QueryUnion
-from nodes.sql.plan import TokenSearch
+from nodes.sql.plans.gathered import TokenSearch
 from nodes.sql.schema import CatalogLayer
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import types

@@ -22,7 +22,7 @@ from nodes.sql.gather import indexes
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import Row, key_of
-from nodes.sql.plan import GatherStatement
+from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.schema import NO_LAYER, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.versions import SavedRows

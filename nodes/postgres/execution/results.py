@@ -17,7 +17,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import MAX_WARNINGS, Cells, result_too_large, size_of
 from nodes.postgres.client.temp_files import space
 from nodes.sql.gather.pages import SpoolCursor
-from nodes.sql.plan import GatherStatement
+from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.values import types
 from txstore.errors import TooLarge
 from txstore.protocol.json_values import large_as_text

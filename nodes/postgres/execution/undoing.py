@@ -29,7 +29,8 @@ from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKe
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
-from nodes.sql.plan import GatherPlan, GatherStatement, IndexedTable
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable
 from nodes.sql.schema import BYTEA, NO_LAYER, ColumnDef, ConstraintTiming, SequenceState, TableDef
 from nodes.sql.undo import Change, CountQuery, as_complete, changes_of, content_of, parameter_of
 from nodes.sql.values import types

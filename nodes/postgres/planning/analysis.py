@@ -9,7 +9,7 @@ Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/
 
 The *typed tree* is the parse tree after PostgreSQL has resolved names and types. A tree consists of dictionaries
 (nodes/sql/tree.py). `node[""]` is the type of a node, and the other keys are PostgreSQL's own field names. `Plan` and
-`GatherPlan` (nodes/sql/plan.py) explain the fields that this module sets.
+`GatherPlan` (nodes/sql/plans/) explain the fields that this module sets.
 
 This module also refuses statements that depend on where and how PostgreSQL stores rows, because the rows are there only
 briefly. It finds these in the typed tree, which includes views and defaults. setup/ takes care of the functions about
@@ -63,7 +63,9 @@ from nodes.sql.index_advice import wanted_indexes
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import generic_text, normalized
 from nodes.sql.outline import outline
-from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, InsertPlan, Plan, PlanKind, SearchPlan
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable
+from nodes.sql.plans.kinds import Plan, PlanKind
+from nodes.sql.plans.pushdown import InsertPlan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import Scope, Untranslatable

@@ -18,7 +18,8 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.privileges import OWNED_KINDS
 from nodes.sql import tree
 from nodes.sql.gather.changes import TableDelta
-from nodes.sql.plan import GatherPlan, Plan
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.kinds import Plan
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
 from nodes.sql.schema import EntryKind, TableDef
 from nodes.sql.tree import Node

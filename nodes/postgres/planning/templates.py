@@ -25,7 +25,9 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.planning.analysis import TypedStatement, analyse, describe, plan_typed
 from nodes.postgres.planning.candidates import TYPES, UNKNOWN, UNNAMED, Candidate, CandidateFinder, Risk, translated
 from nodes.sql.literals import SplitText
-from nodes.sql.plan import Plan, PlanKind, Scan, SearchPlan, Template
+from nodes.sql.plans.gathered import Scan
+from nodes.sql.plans.kinds import Plan, PlanKind, Template
+from nodes.sql.plans.pushdown import SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import shard_sql
 from nodes.sql.tree import Node, ParamKind, walk

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import TIME_TYPES, mentions_relative_time
 from nodes.sql import tree
-from nodes.sql.plan import TimeInput
+from nodes.sql.plans.gathered import TimeInput
 from nodes.sql.tree import Node
 from txstore.protocol.quoting import quote_literal
 

@@ -29,7 +29,8 @@ from nodes.sql.gather.nested import NestedPlanner
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import Row
 from nodes.sql.moving import Matches, RowSearch, matched_rows
-from nodes.sql.plan import GatherPlan, GatherStatement, IndexedTable
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import CatalogLayer, EntryKind, TableDef
 from txstore.errors import BadRequest, NotSupported

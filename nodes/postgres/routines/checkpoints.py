@@ -25,7 +25,8 @@ from nodes.postgres.execution.external import BATCH_BYTES, BATCH_ROWS
 from nodes.postgres.routines.replay import Replayed, ReplayRecorder, command_of
 from nodes.postgres.routines.versions import fields_of
 from nodes.sql.catalog import name_in_catalog
-from nodes.sql.plan import GatherStatement, TriggerEvent
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import TriggerEvent
 from nodes.sql.schema import EntryKind, SequenceState, TableDef
 
 FETCHED_ROWS = 200  # of the log at once

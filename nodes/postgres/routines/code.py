@@ -35,7 +35,7 @@ from nodes.sql import sequences
 from nodes.sql.gather.nested import NestedPlanner
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.schema import EntryKind, SequenceState
 
 STEADY_EXECUTIONS = 2  # after so many have found rows late, the next one is expected to

@@ -34,7 +34,7 @@ from nodes.sql.gather.constraints import sides_of
 from nodes.sql.gather.nested import Executions, NestedPlanner, writes_in
 from nodes.sql.gather.planner import SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
-from nodes.sql.plan import ForeignKeyRef, GatherPlan
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import EntryKind, MaterializedViewDef, TableDef
 from nodes.sql.tree import CmdType, Node

@@ -14,7 +14,7 @@ from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.nested import Lookup, is_read_whole
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.plan import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
 from nodes.sql.schema import SequenceState
 
 

@@ -17,7 +17,7 @@ from nodes.sql.gather.nested import key_filters
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import Row
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import EqualityFilter, GatherPlan, IndexedTable, Scan
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, IndexedTable, Scan
 from nodes.sql.schema import TableDef
 from nodes.sql.values import types
 from txstore.protocol.requests import Value

@@ -15,7 +15,7 @@ from nodes.postgres.execution.deltas import as_changes
 from nodes.postgres.planning.permission_checks import refuse_unauthorized
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from txstore.errors import BadRequest
 
 

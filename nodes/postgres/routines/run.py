@@ -39,7 +39,7 @@ from nodes.sql.gather.changes import Deltas
 from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import IndexedTable, TriggerEvent
+from nodes.sql.plans.gathered import IndexedTable, TriggerEvent
 from nodes.sql.schema import ConstraintTiming, EntryKind, TableDef
 from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import EffectKind

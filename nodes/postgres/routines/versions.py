@@ -14,7 +14,7 @@ from nodes.postgres.catalog.version_checks import add_sql
 from nodes.postgres.client.connection import Result
 from nodes.sql import routines
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plans.gathered import GatherPlan
 
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')  # in the text of a record
 

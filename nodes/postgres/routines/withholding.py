@@ -33,7 +33,7 @@ from nodes.postgres.routines.recorder import functions_in
 from nodes.sql import routines, tree
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.nested import KeyValues, Lookup, assigned_columns
-from nodes.sql.plan import ForeignKeyRef, IndexedTable
+from nodes.sql.plans.gathered import ForeignKeyRef, IndexedTable
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from nodes.sql.tree import CmdType, CoercionForm, Node, RTEKind
 from txstore.protocol.roles import ADMIN

@@ -21,7 +21,8 @@ from nodes.pgwire import tuning
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import StoppedStatement
-from nodes.sql.plan import GatherPlan, GatherStatement
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import effects, notifications

@@ -28,7 +28,7 @@ from nodes.sql.ddl.introspection import PgColumn
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.pushdown.planner import may_exceed_page
 from nodes.sql.schema import EntryKind, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap

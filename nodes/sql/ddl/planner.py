@@ -32,7 +32,7 @@ from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.fragments import Fragment, Revocation
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.privileges import PUBLIC_DROPPED, PUBLIC_SCHEMA, ROLES_ENTRY, Roles, public_schema, takes_away
 from nodes.sql.schema import (
     CATALOG_TABLE,

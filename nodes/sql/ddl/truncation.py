@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import TableDef
 from nodes.sql.sizes import bytes_sql
 

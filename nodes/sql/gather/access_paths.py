@@ -17,7 +17,7 @@ from functools import lru_cache
 from nodes.sql.gather import indexes
 from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.row_filters import RowFilter, Tuples
-from nodes.sql.plan import IndexedTable, SortKey
+from nodes.sql.plans.gathered import IndexedTable, SortKey
 from nodes.sql.schema import TableDef
 from nodes.sql.values.engine_literals import literal
 from txstore.protocol.requests import Value

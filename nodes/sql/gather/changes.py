@@ -25,7 +25,7 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import length_of

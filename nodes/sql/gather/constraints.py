@@ -21,7 +21,7 @@ from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder
 from nodes.sql.locks import LockMode
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import ConstraintTiming, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation

@@ -18,7 +18,7 @@ from nodes.sql.gather import access_paths
 from nodes.sql.gather.access_paths import AccessPath
 from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.row_filters import RowFilter, Tuples
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import TableDef
 from txstore.protocol.requests import StatementContext
 

@@ -22,7 +22,8 @@ from nodes.sql import tree
 from nodes.sql.gather.lineage import GROUPINGS, INNER, JOINS, OUTER, SIDES, inputs, join_conditions, strip_relabel
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.subqueries import compared_pairs
-from nodes.sql.plan import FirstMatches, GatherPlan, ShardSql, SortKey
+from nodes.sql.plans.gathered import FirstMatches, GatherPlan, SortKey
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.pushdown.expressions import conjuncts
 from nodes.sql.tree import JoinType, Node, SubLinkType
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.lineage import JOINS, ColumnSource, Lineage, is_discarded_by, join_conditions, strip_relabel
 from nodes.sql.gather.scans import COMMUTED, ScanCollector
-from nodes.sql.plan import GatherPlan, JoinedRange
+from nodes.sql.plans.gathered import GatherPlan, JoinedRange
 from nodes.sql.pushdown.expressions import conjuncts
 from nodes.sql.tree import Node, ParamKind
 from nodes.sql.values import types

@@ -9,7 +9,9 @@ from nodes.sql.gather import costs
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.steps import comparable_values, fixed_values
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import GatherPlan, GatherStatement, InlineChange
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.inline import InlineChange
 
 
 def written_keys(gathered: GatherStatement) -> Tuples:

@@ -15,7 +15,7 @@ from nodes.sql.gather import costs, ordered_ranges, reads, rows
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead
-from nodes.sql.plan import EqualityFilter, FirstMatches
+from nodes.sql.plans.gathered import EqualityFilter, FirstMatches
 from nodes.sql.values import key_casts, types
 from txstore.protocol.requests import Value
 

@@ -31,7 +31,7 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.gather.scans import ScanCollector, renumbered
 from nodes.sql.gather.steps import ComputeValues
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
+from nodes.sql.plans.gathered import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
 from nodes.sql.schema import BIGINT, TEXT, UUID, EntryKind, TableDef

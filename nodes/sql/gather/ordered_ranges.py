@@ -25,7 +25,8 @@ from nodes.sql.binding import KeyLocator
 from nodes.sql.gather import indexes, rows
 from nodes.sql.gather.costs import Choice
 from nodes.sql.gather.rows import Row
-from nodes.sql.plan import GatherPlan, GatherStatement, SortKey, TopN
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan, SortKey, TopN
 from nodes.sql.schema import SHARD_SLOTS, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types

@@ -17,7 +17,7 @@ import msgspec
 from nodes.sql.gather import rows
 from nodes.sql.gather.ordered_ranges import sort_key
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.plan import GatherPlan, SortKey
+from nodes.sql.plans.gathered import GatherPlan, SortKey
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported

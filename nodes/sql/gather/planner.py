@@ -31,7 +31,7 @@ from nodes.sql.gather.unions import add_unions
 from nodes.sql.gather.unused_columns import leave_out_unused_columns
 from nodes.sql.gather.value_lists import add_value_lists
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TopN
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TopN
 from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, ConstraintTiming, EntryKind, TableDef

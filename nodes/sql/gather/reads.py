@@ -26,7 +26,7 @@ from nodes.sql.gather.estimates import UNKNOWN, TableStatistics, key_expressions
 from nodes.sql.gather.ordered_ranges import Window
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
-from nodes.sql.plan import IndexedTable, Scan, SortKey
+from nodes.sql.plans.gathered import IndexedTable, Scan, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, TableDef
 from nodes.sql.shard_map import ShardMap

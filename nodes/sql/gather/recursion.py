@@ -12,7 +12,7 @@ from __future__ import annotations
 from nodes.sql import tree
 from nodes.sql.gather.lineage import JOINS, ColumnSource
 from nodes.sql.gather.scans import ScanCollector
-from nodes.sql.plan import Recursion
+from nodes.sql.plans.gathered import Recursion
 from nodes.sql.schema import UUID
 from nodes.sql.tree import Node
 from nodes.sql.values import types

@@ -8,7 +8,7 @@ from itertools import chain, product, takewhile
 from math import prod
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
-from nodes.sql.plan import EqualityFilter, Scan, SortKey
+from nodes.sql.plans.gathered import EqualityFilter, Scan, SortKey
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES

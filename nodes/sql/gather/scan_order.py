@@ -17,7 +17,7 @@ from typing import NamedTuple
 from nodes.sql.gather import costs, indexes
 from nodes.sql.gather.estimates import TableStatistics, key_expressions
 from nodes.sql.gather.row_filters import RowFilter
-from nodes.sql.plan import GatherPlan, IndexedTable, Scan
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable, Scan
 
 MAX_SCANS = 32  # a statement with more keeps the order of its plan, because this work grows with their cube
 SMALL_COST = 60  # waiting for another round would cost more than such a scan

@@ -51,7 +51,9 @@ from nodes.sql.gather.lineage import (
 )
 from nodes.sql.gather.subqueries import searched_columns, subplans_in
 from nodes.sql.locks import LockMode, WaitPolicy
-from nodes.sql.plan import EqualityFilter, PagedScan, PlanKind, RangeFilter, Scan, ShardSql, SortKey, TopN
+from nodes.sql.plans.gathered import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import EXCLUSIVE_STRENGTHS, KINDS, WAITS, in_order
 from nodes.sql.schema import NUMERIC, TEXT, TableDef

@@ -13,7 +13,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nodes.sql.gather.scans import ScanCollector
-from nodes.sql.plan import GatherPlan, Scan
+from nodes.sql.plans.gathered import GatherPlan, Scan
 
 
 def cover_self_joins(plan: GatherPlan, collector: ScanCollector) -> None:

@@ -21,7 +21,8 @@ from nodes.sql.gather.reads import VALUE_BYTES, FragmentsByShard, ReadContext, R
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.token_searches import Candidates, max_candidates
-from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey, TopN
+from nodes.sql.plans.gathered import EqualityFilter, IndexedTable, Scan, SortKey, TopN
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.schema import TableDef
 from nodes.sql.values import collations, key_casts, types
 from nodes.sql.values.functions import evaluate

@@ -20,7 +20,7 @@ from nodes.sql import tree
 from nodes.sql.gather import indexes, tokens
 from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.lineage import JOINS, SIDES, Lineage
-from nodes.sql.plan import GatherPlan, IndexedTable, TimeInput, TokenCondition, TokenOperator, TokenSearch
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable, TimeInput, TokenCondition, TokenOperator, TokenSearch
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
 from nodes.sql.schema import TableDef, TokenKind
 from nodes.sql.tree import JoinType, Node, ParamKind

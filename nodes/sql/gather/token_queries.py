@@ -15,7 +15,7 @@ from math import ceil
 import msgspec
 
 from nodes.sql.gather import tokens
-from nodes.sql.plan import TokenCondition, TokenOperator
+from nodes.sql.plans.gathered import TokenCondition, TokenOperator
 from txstore.protocol.requests import TRIGRAM_THRESHOLDS
 
 MAX_REQUIRED = 64  # a search asks only for this many of the tokens that a row needs

@@ -23,7 +23,7 @@ from nodes.sql.gather.row_filters import MAX_LOOKUP_KEYS, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.token_queries import TokenQuery
 from nodes.sql.locks import RowLocks, WaitPolicy
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import UNCOMMITTED, TableDef
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 

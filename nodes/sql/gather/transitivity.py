@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.lineage import Lineage
-from nodes.sql.plan import EqualityFilter, GatherPlan
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan
 from nodes.sql.tree import Node
 
 MAX_IMPLIED = 4  # equalities for one scan

@@ -19,7 +19,7 @@ from nodes.sql.gather.reads import VALUE_BYTES, compared_of
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, fixed_values
-from nodes.sql.plan import EqualityFilter, GatherPlan, KeySearch, Scan, UnionFilter
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, KeySearch, Scan, UnionFilter
 from nodes.sql.schema import TableDef
 from txstore.errors import StoreError
 

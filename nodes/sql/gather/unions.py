@@ -42,7 +42,8 @@ from nodes.sql.gather.lineage import (
 from nodes.sql.gather.row_filters import shape_of
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.subqueries import compared_pairs
-from nodes.sql.plan import EqualityFilter, GatherPlan, KeySearch, Scan, ShardSql, UnionFilter
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, KeySearch, Scan, UnionFilter
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.expressions import conjuncts
 from nodes.sql.tree import Node, NullTestType, SubLinkType

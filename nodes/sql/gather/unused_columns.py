@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from nodes.sql import schema
 from nodes.sql.catalog import Catalog
-from nodes.sql.plan import GatherPlan
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.schema import ColumnDef, IndexDef, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import types

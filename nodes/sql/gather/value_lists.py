@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from nodes.sql.gather.lineage import JOINS, strip_relabel
 from nodes.sql.gather.scans import ScanCollector, equality_filter
-from nodes.sql.plan import EqualityFilter
+from nodes.sql.plans.gathered import EqualityFilter
 from nodes.sql.pushdown.expressions import Scope, TypedExpr, Untranslatable
 from nodes.sql.tree import Node, ParamKind
 from nodes.sql.values import types

@@ -21,7 +21,10 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.gather.rows import Row
 from nodes.sql.literals import MAX_ELEMENTS
-from nodes.sql.plan import GatherPlan, GatherStatement, InlinePlan, InlineSelect, ShardSql
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.inline import InlinePlan, InlineSelect
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.sql.values import functions, inet, intervals, jsonb, types

@@ -17,16 +17,9 @@ from nodes.sql import tree
 from nodes.sql.gather import indexes
 from nodes.sql.gather.planner import certain_draws, sequence_in
 from nodes.sql.inline.evaluation import scratch_table
-from nodes.sql.plan import (
-    CLOCKS,
-    MAX_INSERTED_ROWS,
-    GatherPlan,
-    IndexedTable,
-    InlineChange,
-    InlineInsert,
-    InlineSelect,
-    InlineUpdate,
-)
+from nodes.sql.plans.gathered import GatherPlan, IndexedTable
+from nodes.sql.plans.inline import MAX_INSERTED_ROWS, InlineChange, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.plans.pushdown import CLOCKS
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
 from nodes.sql.schema import BIGINT, CATALOG_TABLE, ConstraintTiming, TableDef

@@ -38,7 +38,10 @@ from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, 
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.locks import Lock, RowLocks, WaitPolicy
-from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect, ShardSql
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import EqualityFilter, GatherPlan
+from nodes.sql.plans.inline import InlineSelect
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import TableDef
 from nodes.sql.time_budget import check_copies

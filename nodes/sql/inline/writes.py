@@ -28,7 +28,10 @@ from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.inline.searches import SelectRun
 from nodes.sql.locks import Lock, LockMode
-from nodes.sql.plan import GatherPlan, GatherStatement, InlineChange, InlineInsert, InlineUpdate, ShardSql
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan
+from nodes.sql.plans.inline import InlineChange, InlineInsert, InlineUpdate
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.schema import TableDef, TokenKind
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.protocol.requests import Value

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from nodes.sql import tree
 from nodes.sql.literals import MAX_ELEMENTS
-from nodes.sql.plan import ShardSql
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, UUID, TableDef
 from nodes.sql.tree import BoolTestType, CoercionForm, Node, NullTestType, ParamKind
@@ -232,7 +232,7 @@ class Scope:
 
     Its columns are those of `table`, which has the number `source` in the range table, PostgreSQL's list of the
     statement's relations. `parameters` is the number of its parameters. The times for `now()` and the like follow them
-    as further parameters (`plan.CLOCKS`). If `parameters` is -1, as for a CHECK, these functions cannot be translated.
+    as further parameters (`CLOCKS`). If `parameters` is -1, as for a CHECK, these functions cannot be translated.
     `override` may translate a node before the usual rules do.
 
     _RULES names the method for each kind of node. Such a method returns None or raises if it cannot translate its node.

@@ -23,7 +23,8 @@ from nodes.sql import schema, tree
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
 from nodes.sql.locks import LockMode, RowLocks, WaitPolicy
-from nodes.sql.plan import CLOCKS, MATCHES, Aggregation, InsertPlan, KeyRoute, PlanKind, SearchPlan, ShardSql
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import CLOCKS, MATCHES, Aggregation, InsertPlan, KeyRoute, SearchPlan, ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import (
     MAX_SQL_LENGTH,
@@ -50,7 +51,7 @@ Equalities = dict[int, list[TypedExpr]]
 
 
 class ConstantPool:
-    """Collects the constants of a plan, which follow its parameters and the clocks in the pool (plan.py)."""
+    """Collects the constants of a plan, which follow its parameters and the clocks in the pool (plans/)."""
 
     def __init__(self, parameters: int) -> None:
         self.first = parameters + CLOCKS

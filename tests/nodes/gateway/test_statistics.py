@@ -17,7 +17,8 @@ from nodes.recorders.trace import CHARACTERS_SEARCHED, AttemptRecord
 from nodes.sql import keys
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import Lock
-from nodes.sql.plan import BoundStatement, Caller, MergePlan, PlanKind, PlanLabels
+from nodes.sql.plans.bound import BoundStatement, Caller, MergePlan, PlanLabels
+from nodes.sql.plans.kinds import PlanKind
 from nodes.sql.schema import BIGINT, ColumnDef, TableDef
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import Statement

@@ -9,7 +9,10 @@ import msgspec
 
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.steps import CountOwnResults
-from nodes.sql.plan import BoundStatement, MergePlan, PlanKind, ShardSql, TopN
+from nodes.sql.plans.bound import BoundStatement, MergePlan
+from nodes.sql.plans.gathered import TopN
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import ShardSql
 from nodes.sql.schema import ColumnDef, TableDef
 from nodes.workers.tasks import MergeRows
 from txstore.protocol.json_values import LARGE_BYTES, large_as_text, result_to_json

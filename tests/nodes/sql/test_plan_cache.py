@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec import msgpack
 
-from nodes.sql.plan import Plan
+from nodes.sql.plans.kinds import Plan
 from nodes.sql.prepare import NODE_CACHE_BYTES, PlanCache
 from tests.support.embedded_postgres import Schema
 from txstore.protocol.requests import Statement

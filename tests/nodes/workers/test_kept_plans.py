@@ -6,7 +6,8 @@ import pytest
 
 from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import GatherPlan, GatherStatement
+from nodes.sql.plans.bound import GatherStatement
+from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.shard_map import ShardMap
 from nodes.workers import kept_plans
 from nodes.workers.kept_plans import ReceivedPlans, SentPlans

@@ -16,7 +16,8 @@ from nodes.core.engine import Evaluation
 from nodes.core.work import Evaluate
 from nodes.postgres.worker import WarmUp
 from nodes.sql.fragments import ShardRows
-from nodes.sql.plan import BoundStatement, MergePlan, PlanKind
+from nodes.sql.plans.bound import BoundStatement, MergePlan
+from nodes.sql.plans.kinds import PlanKind
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.workers.process import MAX_SQLITE_BYTES
 from nodes.workers.tasks import MergeRows, TaskResult, WorkerReady, WorkerTask, replies, task_frame

@@ -12,7 +12,7 @@ from typing import Any
 from nodes.sql.binding import Binder
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.images import Image
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.schema import Change
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.merge import merge

@@ -29,7 +29,7 @@ from nodes.sql.gather.reads import ReadContext, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import RereadRows
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.schema import SequenceState
 from nodes.sql.sequences import initial
 from txstore.errors import TooLarge

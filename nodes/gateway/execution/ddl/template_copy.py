@@ -25,7 +25,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import InsertRows, PlanRead
-from nodes.sql.plan import IndexedTable, Scan
+from nodes.sql.plans.gathered import IndexedTable, Scan
 from nodes.sql.schema import EntryKind, SequenceState, TableDef
 
 PROBED_TABLES = 50  # one round finds out for this many tables whether they have rows

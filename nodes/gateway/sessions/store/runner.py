@@ -41,7 +41,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.plan import BoundStatement, PlannedStatement
+from nodes.sql.plans.bound import BoundStatement, PlannedStatement
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.audit import VIA_SQL

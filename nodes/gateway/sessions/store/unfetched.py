@@ -13,7 +13,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
-from nodes.sql.plan import BoundStatement, PlanKind
+from nodes.sql.plans.bound import BoundStatement
+from nodes.sql.plans.kinds import PlanKind
 from txstore.errors import NotSupported
 from txstore.protocol.effects import Effect, EffectKind
 

@@ -10,7 +10,7 @@ from nodes.core.txn.messages import Execute, Finish
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.fragments import Fragment
-from nodes.sql.plan import Plan, PlanKind
+from nodes.sql.plans.kinds import Plan, PlanKind
 from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite.engine import SqliteEngine

@@ -21,7 +21,8 @@ from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.fragments import Revocation
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plan import InsertPlan, PlanKind, SearchPlan
+from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.pushdown import InsertPlan, SearchPlan
 from nodes.sql.schema import TableDef, definition_id
 from nodes.sql.shard_map import ShardMap
 from tests.nodes.core.txn.fakes import CLUSTER, GATEWAY_NODE, execute, new_id, step_of
