@@ -22,7 +22,20 @@ from nodes.sql.locks import Lock, LockMode, RowLocks, WaitPolicy
 from nodes.sql.plans.bound import BoundStatement, GatherStatement, MergePlan, PlanLabels
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.plans.inline import MAX_INSERTED_ROWS, InlineInsert
-from nodes.sql.plans.kinds import EXPLAIN_COLUMNS, Plan, PlanKind
+from nodes.sql.plans.kinds import (
+    EXPLAIN_COLUMNS,
+    ConstraintsPlan,
+    DataPlan,
+    DdlStatementPlan,
+    EntryVersions,
+    ExplainPlan,
+    MaintenancePlan,
+    Plan,
+    PlanKind,
+    QueryPlan,
+    StatementPlan,
+    Template,
+)
 from nodes.sql.plans.pushdown import InsertPlan, KeyRoute, SearchPlan, ShardSql
 from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, TableDef
 from nodes.sql.shard_map import ShardMap
@@ -30,9 +43,9 @@ from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
 from nodes.sql.values.text_format import is_small_number, reader
-from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
+from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge
 from txstore.protocol.limits import MAX_PARAMETERS
-from txstore.protocol.requests import Description, Params, TimeSettings, Value
+from txstore.protocol.requests import Column, Description, Params, TimeSettings, Value
 
 MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks a shorter key prefix, or the whole table, instead
 MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, where a short text can name many keys
@@ -60,8 +73,8 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
 class ParameterEncoder:
     """Checks a statement's parameters, and appends the times of the statement and of its transaction.
 
-    `parameters` has their types, and `names` is as in `Plan`. `encoders` convert Python values, and `readers` convert
-    the texts that an SQL session sends.
+    `parameters` has their types, and `names` is as in `QueryPlan`. `encoders` convert Python values, and `readers`
+    convert the texts that an SQL session sends.
     """
 
     __slots__ = ("encoders", "has_bytes", "names", "readers")
@@ -267,7 +280,7 @@ class FixedShardRouter:
 class SearchBinder:
     """Binds a SELECT, an UPDATE or a DELETE. All its shards get the same SQL."""
 
-    def __init__(self, plan: Plan, search: SearchPlan, merge: MergePlan) -> None:
+    def __init__(self, plan: QueryPlan, search: SearchPlan, merge: MergePlan) -> None:
         self._plan = plan
         self._search = search
         self._merge = merge
@@ -352,7 +365,7 @@ def _limit_and_offset(positions: tuple[int, int], pool: list[Value]) -> tuple[in
 class InsertBinder:
     """Binds an INSERT. RETURNING gives the rows in the order of VALUES."""
 
-    def __init__(self, plan: Plan, insert: InsertPlan, merge: MergePlan) -> None:
+    def __init__(self, plan: QueryPlan, insert: InsertPlan, merge: MergePlan) -> None:
         self._plan = plan
         self._insert = insert
         self._merge = merge
@@ -452,19 +465,19 @@ def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
     return plan
 
 
-def _is_checked_first(plan: Plan) -> bool:
+def _is_checked_first(plan: QueryPlan) -> bool:
     """Returns whether a user shard checks the plan before the statement can show or change anything.
 
-    Only then can the shards confirm the role's privileges too (`Plan.grants`), which saves asking `s0`.
+    Only then can the shards confirm the role's privileges too (`DataPlan.grants`), which saves asking `s0`.
     """
-    if plan.is_explained or plan.catalog >= 0 or any(id == CATALOG_TABLE for _, id, _ in plan.entries):
+    if plan.catalog >= 0 or any(id == CATALOG_TABLE for _, id, _ in plan.entries):
         return False
     if (gathered := plan.gathered) is None:
         return plan.pushdown is not None and len(plan.entries) == 1
     return bool(gathered.tables) and not (gathered.runs_code or gathered.has_effects or gathered.sets_sequences)
 
 
-def _has_integer_literals(plan: Plan) -> bool:
+def _has_integer_literals(plan: QueryPlan) -> bool:
     """Returns whether this is a template whose literals are all INT or BIGINT, without a cast that may fail.
 
     Any number of up to nine digits is then a valid value, so `Binder.literals_of` need not convert it.
@@ -475,23 +488,83 @@ def _has_integer_literals(plan: Plan) -> bool:
 
 
 class Binder:
-    """Holds a plan together with everything that binding can compute in advance."""
+    """Holds a plan of any kind together with everything that binding can compute in advance.
+
+    `base` is the plan, or that of an explained statement. The other public attributes are those of a `QueryPlan`, and
+    are empty for a kind that lacks them.
+    """
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
+        self.base: StatementPlan = plan.query if isinstance(plan, ExplainPlan) else plan
         self.size = 0  # the memory that a cache of plans counts for it, in bytes
         self.valid_version = -1  # the catalog version for which the plan was last found valid
-        self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times)
+        self.columns: tuple[Column, ...] = ()
+        self.template: Template | None = None
+        self.changed: list[str] = []
+        self.entries: EntryVersions = []
+        self.denial: ErrorInfo | None = None
+        self.pushdown: SearchBinder | InsertBinder | None = None
+        base = self.base
+        names = base.names if isinstance(base, QueryPlan) else None
+        self.arguments = ParameterEncoder(base.parameters, names, base.times)
         # A parameter of a type that the engine does not know may be an array, whose elements the gateway must count.
-        self.has_lists = any(type_name not in types.NATIVE.values() for type_name in plan.parameters)
+        self.has_lists = any(type_name not in types.NATIVE.values() for type_name in base.parameters)
+        self._kind = PlanKind.DDL
+        self._reads_only = False
+        self._gathered: GatherPlan | None = None
+        self._constraints: tuple[tuple[str, ...], bool] | None = None
+        self._explain: ExplainPlan | None = None
+        self._merge = MergePlan()
+        self._catalog = -1
+        self._absent: tuple[str, ...] = ()
+        self._grants: EntryVersions = []
+        self._granting_ids: tuple[int, ...] = ()
+        self._text = base.text
+        self._zone = base.times.zone
+        self._labels = PlanLabels(base.generic_text, base.namespace)
+        self._has_integer_literals = False
+        self._take(plan)
+
+    def _take(self, plan: Plan) -> None:
+        """Takes what the plan's kind adds, so that `bind` need not ask for the kind."""
+        match plan:
+            case QueryPlan():
+                self._take_query(plan)
+                self._grants = plan.grants if _is_checked_first(plan) else []
+            case ExplainPlan():
+                self._take_query(plan.query)
+                self._explain = plan
+                self._reads_only = self._reads_only or not plan.is_carried_out
+            case MaintenancePlan():
+                self._take_data(plan, plan.gathered)
+            case ConstraintsPlan():
+                self._kind = PlanKind.CONSTRAINTS
+                self._constraints = plan.constraints, plan.defers
+                self._reads_only = True
+            case DdlStatementPlan():
+                self._kind = PlanKind.DDL
+
+    def _take_data(self, plan: DataPlan, gathered: GatherPlan | None) -> None:
+        self.changed = plan.changed
+        self.entries = plan.entries
+        self.denial = plan.denial
+        self._kind = plan.kind
+        self._reads_only = plan.kind in (PlanKind.SELECT, PlanKind.JUDGE_UNDO) and not plan.changed
+        self._gathered = gathered
+        self._catalog = plan.catalog
+        self._absent = plan.absent
+        self._granting_ids = tuple([id for _, id, _ in plan.grants])
+
+    def _take_query(self, plan: QueryPlan) -> None:
+        self._take_data(plan, plan.gathered)
+        self.columns = plan.columns
+        self.template = plan.template
         self._merge = MergePlan(
             tuple([position for position, column in enumerate(plan.columns) if types.decoder(column.type)])
         )
-        self._grants = plan.grants if _is_checked_first(plan) else []
-        self._granting_ids = tuple([id for _, id, _ in plan.grants])
         self._labels = PlanLabels(plan.generic_text, plan.namespace, plan.outline, plan.wanted_indexes)
         self._has_integer_literals = _has_integer_literals(plan)
-        self.pushdown: SearchBinder | InsertBinder | None = None
         if isinstance(plan.pushdown, SearchPlan):
             self.pushdown = SearchBinder(plan, plan.pushdown, self._merge)
         elif plan.pushdown is not None:
@@ -512,34 +585,33 @@ class Binder:
         `now` is the transaction's time in microseconds since 1970, and `statement_us` the statement's. `expect_rows` is
         -1 unless the statement must have that row count. Raises BadRequest for missing or invalid parameters.
         """
-        plan = self.plan
         values = self.arguments.values(params, now, statement_us, as_text)
         if self.pushdown is not None:
             bound = self.pushdown.bind(statement, values, shards, expect_rows)
         else:
-            bound = BoundStatement(plan.kind, {}, self._merge, plan.columns, expect_rows, constraints=plan.constraints)
-        if plan.gathered is not None:
-            bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
-        bound.reads_only = (plan.is_explained and not plan.is_carried_out) or (
-            plan.kind in (PlanKind.SELECT, PlanKind.CONSTRAINTS, PlanKind.JUDGE_UNDO) and not plan.changed
-        )
-        bound.text = plan.text
+            bound = BoundStatement(self._kind, {}, self._merge, self.columns, expect_rows)
+            bound.constraints = self._constraints
+        if self._gathered is not None:
+            bound.gathered = GatherStatement(_with_row_count(self._gathered, values), values, self.entries)
+        bound.reads_only = self._reads_only
+        bound.text = self._text
         bound.labels = self._labels
-        bound.is_explained = plan.is_explained
-        bound.catalog = plan.catalog
-        if plan.absent:
-            bound.absent = plan.absent
+        bound.catalog = self._catalog
+        if self._absent:
+            bound.absent = self._absent
             for fragment in bound.fragments.values():
-                fragment.absent = plan.absent
+                fragment.absent = self._absent
             if bound.gathered is not None:
-                bound.gathered.absent = plan.absent
+                bound.gathered.absent = self._absent
         bound.grants = self._grants
         bound.granting_ids = self._granting_ids
-        bound.zone = plan.times.zone
-        if plan.is_explained:
-            bound.is_carried_out = plan.is_carried_out
-            bound.explain_format = plan.explain_format
-            bound.searched_table = plan.pushdown.table if isinstance(plan.pushdown, SearchPlan) else None
+        bound.zone = self._zone
+        if (explain := self._explain) is not None:
+            pushdown = explain.query.pushdown
+            bound.is_explained = True
+            bound.is_carried_out = explain.is_carried_out
+            bound.explain_format = explain.format
+            bound.searched_table = pushdown.table if isinstance(pushdown, SearchPlan) else None
         return bound
 
     def literals_of(self, text: SplitText) -> list[str] | None:
@@ -548,18 +620,18 @@ class Binder:
         It may if PostgreSQL would certainly accept each value, and give it the same meaning. Otherwise the statement's
         own text must be analysed, which gives PostgreSQL's error (literals.py).
         """
-        template = self.plan.template
+        template = self.template
         assert template is not None, "only a template has literals"
         texts = text.values(template)
         if texts is None or (self._has_integer_literals and all(map(is_small_number, texts))):
             return texts
         if not self._takes_literals(texts, template.casts):
             return None
-        return list(map(as_parameter, self.plan.parameters[-len(texts) :], texts, strict=False))
+        return list(map(as_parameter, self.base.parameters[-len(texts) :], texts, strict=False))
 
     def _takes_literals(self, texts: list[str], casts: ShardSql) -> bool:
         count = len(texts)
-        if not all(map(has_plain_form, self.plan.parameters[-count:], texts, strict=False)):
+        if not all(map(has_plain_form, self.base.parameters[-count:], texts, strict=False)):
             return False
         try:
             values = [read(text) for read, text in zip(self.arguments.readers[-count:], texts, strict=True)]
@@ -570,7 +642,7 @@ class Binder:
         except StoreError:
             return False
         # The reader of an array raises no error for an invalid element, but returns the text instead of a list.
-        pairs = zip(self.plan.parameters[-count:], values, strict=True)
+        pairs = zip(self.base.parameters[-count:], values, strict=True)
         return all(isinstance(value, list) for name, value in pairs if name in _NATIVE_ARRAYS)
 
     def describe(self) -> BoundStatement:
@@ -578,23 +650,17 @@ class Binder:
 
         It waits for the newest catalog, because no shard checks its plan.
         """
-        plan = self.plan
-        reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
-        bound = BoundStatement(
-            PlanKind.SELECT,
-            {},
-            MergePlan(),
-            EXPLAIN_COLUMNS[plan.explain_format] if plan.is_explained else plan.columns,
-            -1,
-            reads_only=True,
-        )
+        plan = self.base
+        gathered = self._gathered
+        columns = self.columns if self._explain is None else EXPLAIN_COLUMNS[self._explain.format]
+        bound = BoundStatement(PlanKind.SELECT, {}, MergePlan(), columns, -1, reads_only=True)
         bound.text = plan.text
         bound.labels = PlanLabels(plan.generic_text, plan.namespace)
         # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
         bound.catalog = 0
-        parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters
-        only_session = plan.gathered is not None and plan.gathered.has_effects and not plan.entries
-        gathered = plan.gathered
+        parameters = plan.parameters[: -len(self.template.literals)] if self.template else plan.parameters
+        reads_catalogs = gathered is not None and gathered.reads_catalogs
+        only_session = gathered is not None and gathered.has_effects and not self.entries
         may_have_effects = gathered is not None and (
             gathered.runs_code or gathered.has_effects or gathered.sets_sequences or bool(gathered.sequences)
         )

@@ -10,14 +10,14 @@ from nodes.sql.gather.costs import best_index
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plans.gathered import EqualityFilter, GatherPlan, Scan
-from nodes.sql.plans.kinds import Plan
+from nodes.sql.plans.kinds import QueryPlan
 from nodes.sql.plans.pushdown import InsertPlan, SearchPlan
 from nodes.sql.schema import CATALOG_TABLE, TableDef
 
 MAX_CHARACTERS = 1_000
 
 
-def outline(plan: Plan) -> str:
+def outline(plan: QueryPlan) -> str:
     """Returns the lines that describe a plan, or "" for a statement that uses no table."""
     pushdown = plan.pushdown
     lines: list[str] = []

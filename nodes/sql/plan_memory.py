@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import astuple, force_setattr
 
-from nodes.sql.plans.kinds import Plan
+from nodes.sql.plans.kinds import ExplainPlan, Plan, QueryPlan
 from nodes.sql.schema import TableDef
 from txstore.protocol.requests import Column
 
@@ -52,8 +52,9 @@ class SharedParts:
         """Makes the plan refer to the shared copies. Call `release` when it is no longer kept."""
         parts: list[SharedPart] = []
         size = BINDER_BYTES + self._share_within(plan, parts) + getsizeof(parts)
-        if plan.gathered is not None and plan.gathered.inline_plan is not None:
-            size += OPERATOR_BYTES * (len(plan.gathered.scans) + len(plan.gathered.written))
+        query = plan.query if isinstance(plan, ExplainPlan) else plan
+        if isinstance(query, QueryPlan) and query.gathered is not None and query.gathered.inline_plan is not None:
+            size += OPERATOR_BYTES * (len(query.gathered.scans) + len(query.gathered.written))
         return PlanMemory(size, parts)
 
     def release(self, memory: PlanMemory) -> None:

@@ -20,7 +20,7 @@ from nodes.sql.literals import SplitText, split_text
 from nodes.sql.plan_memory import PlanMemory, SharedParts, size_of
 from nodes.sql.plans.bound import BoundStatement, Caller, PreparedRequest
 from nodes.sql.plans.gathered import GatherPlan
-from nodes.sql.plans.kinds import Plan, PlanKind, Template
+from nodes.sql.plans.kinds import DataPlan, ExplainPlan, Plan, PlanKind, QueryPlan, Template
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_LENGTH, ParameterStyle, style_of
@@ -108,7 +108,7 @@ def _template_key(statement: Statement, split: SplitText, template: Template) ->
 def _with_literals(statement: Statement, split: SplitText, binder: Binder) -> Statement | None:
     """Returns the statement with its literals as further parameters, or None if the template does not take them."""
     values = binder.literals_of(split)
-    if values is None or len(statement.params) + len(values) != len(binder.plan.parameters):
+    if values is None or len(statement.params) + len(values) != len(binder.base.parameters):
         return None
     return replace(statement, params=[*statement.params, *values])
 
@@ -117,7 +117,7 @@ def fitted(statement: Statement, binder: Binder) -> Statement | None:
     """Returns the statement with the parameters for a plan that was made for it, which may be a template. Returns None
     if that does not take its values.
     """
-    if binder.plan.template is None:
+    if binder.template is None:
         return statement
     return _with_literals(statement, split_text(without_comments(statement.sql)), binder)
 
@@ -198,7 +198,7 @@ class PlanCache:
     def put(self, statement: Statement, plan: Plan) -> Binder:
         """Keeps the plan or the template that was made for this statement, and returns it."""
         key = key_of(statement)
-        if plan.template is not None:
+        if isinstance(plan, QueryPlan) and plan.template is not None:
             split = split_text(key[0])
             self._shape_of(split).template = plan.template
             key = _template_key(statement, split, plan.template)
@@ -207,7 +207,7 @@ class PlanCache:
         self.misses += 1
         if (replaced := self._plans.pop(key)) is not None:
             self._parts.release(replaced[1])
-        if not plan.is_reusable:
+        if not (plan.query if isinstance(plan, ExplainPlan) else plan).is_reusable:
             return Binder(plan)
         memory = self._parts.share(plan)
         size = memory.size + size_of(key)
@@ -232,23 +232,26 @@ class PlanCache:
 
 def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
     """Returns whether the plan still holds for this catalog. If so, the binder remembers the catalog's version."""
-    if any(catalog.table(name) is not None for name in binder.plan.absent):
-        return False
-    for name, id, version in binder.plan.entries + binder.plan.database:
+    plan = binder.base
+    for name, id, version in binder.entries + plan.database:
         entry = catalog.table(name)
         if entry is None:
             if id:  # a built-in database may lack its entry, and then has the id 0
                 return False
         elif (entry.id, entry.version) != (id, version):
             return False
-    for name, _, version in binder.plan.grants:
-        entry = catalog.table(name)
-        if (0 if entry is None else entry.version) != version:
-            return False
-    if binder.plan.catalog not in (-1, catalog.version):
+    if isinstance(plan, DataPlan) and not _has_same_names_and_grants(plan, catalog):
         return False
     binder.valid_version = catalog.version
     return True
+
+
+def _has_same_names_and_grants(plan: DataPlan, catalog: CatalogLookup) -> bool:
+    for name, _, version in plan.grants:
+        entry = catalog.table(name)
+        if (0 if entry is None else entry.version) != version:
+            return False
+    return plan.catalog in (-1, catalog.version) and all(catalog.table(name) is None for name in plan.absent)
 
 
 def prepare(
@@ -288,8 +291,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     """Binds one statement, and adds what its request and its session say about it. Raises StoreError."""
     if statement.is_described:
         return binder.describe()
-    if binder.plan.denial is not None:
-        raise StoreError.of(binder.plan.denial)
+    if binder.denial is not None:
+        raise StoreError.of(binder.denial)
     if binder.arguments.has_bytes and not statement.from_json and not statement.as_text:
         binder.arguments.refuse_base64(statement.params)
     now_us = statement.now_us or now_us
@@ -300,10 +303,10 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     if statement.page is not None or statement.in_pages:
         _choose_paging(statement, bound)
     # The caller knows the user, and refuses these uses (`check_reserved_table`, `refuse_locks_on_system_tables`).
-    for name in binder.plan.changed:
+    for name in binder.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
             bound.reserved_table = name
-    for name, _, _ in binder.plan.entries:
+    for name, _, _ in binder.entries:
         if name in COORDINATION_TABLES and not statement.is_internal:
             bound.unlockable_table = name
         if name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal):

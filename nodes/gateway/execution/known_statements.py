@@ -62,18 +62,18 @@ class KnownStatement:
     def __init__(
         self, binder: Binder, sample: SplitText, bound: BoundStatement, context: StatementContext, needs_grants: bool
     ) -> None:
-        plan = binder.plan
+        template = binder.template
         self.is_read = bound.reads_only  # it takes no locks
         self._is_simple_read = bound.reads_only and (bound.gathered is None or _is_inline_read(bound.gathered.plan))
-        self.columns = list(plan.columns)
+        self.columns = list(binder.columns)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
         self.declined = 0  # how many of its latest runs in a row have declined
         self._binder = binder
         self._context = context
         self._needs_grants = needs_grants
         # These are the positions of the literals that the template takes as its last parameters. The others are fixed.
-        variable = [] if plan.template is None else plan.template.literals
-        tied = [] if plan.template is None else list(plan.template.ties)
+        variable = [] if template is None else template.literals
+        tied = [] if template is None else list(template.ties)
         self._fixed = sorted(set(range(len(sample.literals))).difference(variable, tied))
         self._fixed_literals = [sample.literals[position] for position in self._fixed]
 
@@ -103,7 +103,7 @@ class KnownStatement:
         """
         LOOP_BUDGET.begin(TIME_BUDGET_MS)
         try:
-            if text is not None and self._binder.plan.template is not None:
+            if text is not None and self._binder.template is not None:
                 if (literals := self._binder.literals_of(text)) is None:
                     return None
                 params = params + literals
@@ -205,7 +205,7 @@ class KnownStatements:
             self._unsuited[shape_hash] = refusals + 1
             return
         self._beginnings.add(sql[:BEGINNING])
-        key = sql if binder.plan.template is None else text.shape
+        key = sql if binder.template is None else text.shape
         if (scope, key) not in self._known:
             self._used_bytes += STATEMENT_BYTES + BYTES_PER_CHARACTER * len(sql) + binder.size
         self._known[scope, key] = KnownStatement(binder, text, bound, statement.context, needs_grants)

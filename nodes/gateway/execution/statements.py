@@ -434,7 +434,7 @@ def _elements(statement: Statement, binder: Binder) -> int:
     """
     params = statement.params
     if statement.as_text and not isinstance(params, dict):
-        params = [value for value, type in zip(params, binder.plan.parameters, strict=False) if type.endswith("[]")]
+        params = [value for value, type in zip(params, binder.base.parameters, strict=False) if type.endswith("[]")]
     return len(_encode(params)) // 4
 
 

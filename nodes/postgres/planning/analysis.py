@@ -8,8 +8,8 @@ Start at `_analyse`. A query gets one of three kinds of plan (docs/architecture/
 - If it may run a function or a trigger of a user, its runs find its rows (routines/code.py).
 
 The *typed tree* is the parse tree after PostgreSQL has resolved names and types. A tree consists of dictionaries
-(nodes/sql/tree.py). `node[""]` is the type of a node, and the other keys are PostgreSQL's own field names. `Plan` and
-`GatherPlan` (nodes/sql/plans/) explain the fields that this module sets.
+(nodes/sql/tree.py). `node[""]` is the type of a node, and the other keys are PostgreSQL's own field names.
+nodes/sql/plans/ explains the fields that this module sets.
 
 This module also refuses statements that depend on where and how PostgreSQL stores rows, because the rows are there only
 briefly. It finds these in the typed tree, which includes views and defaults. setup/ takes care of the functions about
@@ -64,7 +64,17 @@ from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import generic_text, normalized
 from nodes.sql.outline import outline
 from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable
-from nodes.sql.plans.kinds import Plan, PlanKind
+from nodes.sql.plans.kinds import (
+    ConstraintsPlan,
+    DdlStatementPlan,
+    EntryVersions,
+    ExplainPlan,
+    MaintenancePlan,
+    Plan,
+    PlanKind,
+    QueryPlan,
+    StatementPlan,
+)
 from nodes.sql.plans.pushdown import InsertPlan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.privileges import ROLES_ENTRY, Roles
@@ -139,14 +149,17 @@ class TypedStatement(NamedTuple):
     stmt: text.StatementText
     identifiers: set[str]
     referenced: list[TableDef]
-    plan: Plan
+    plan: QueryPlan
     query: Node
     runs_code: bool
     in_pages: bool
 
 
 def analyse(
-    database: EmbeddedDatabase, key: PlanKey, now_us: int = 0, planner: Callable[[TypedStatement], Plan] | None = None
+    database: EmbeddedDatabase,
+    key: PlanKey,
+    now_us: int = 0,
+    planner: Callable[[TypedStatement], QueryPlan] | None = None,
 ) -> Plan:
     """Returns the plan of a statement for the embedded database's catalog. Raises PostgreSQL's error, or NotSupported.
 
@@ -156,14 +169,13 @@ def analyse(
     sql, style, in_pages, database.names.times, database.context = key
     try:
         if style == ParameterStyle.SAVED_ROWS:
-            plan = _plan_restore(database, sql)
-        else:
-            plan = _analyse(database, sql, ParameterStyle(style), in_pages, now_us, planner)
-            numbered = sql if style == ParameterStyle.NUMBERED else text.read(sql, ParameterStyle(style)).sql
-            plan = replace(plan, generic_text=generic_text(numbered))
-        entry = database.entries.database
-        plan = replace(plan, database=[(entry.name, entry.id, entry.version)], namespace=database.entries.namespace)
-        return _denied_if_closed(database, plan)
+            return _denied_if_closed(database, _in_database(database, _plan_restore(database, sql)))
+        stmt = text.read(sql, ParameterStyle(style))
+        plan = _in_database(database, _analyse(database, sql, stmt, in_pages, now_us, planner))
+        plan = replace(plan, generic_text=generic_text(sql if style == ParameterStyle.NUMBERED else stmt.sql))
+        if not isinstance(plan, QueryPlan):
+            return plan
+        return _explained(database, plan, sql) if stmt.is_explained else _denied_if_closed(database, plan)
     except RecursionError:
         raise TooLarge("this statement is nested too deeply: write it with fewer levels", sqlstate="54001") from None
     finally:
@@ -173,22 +185,21 @@ def analyse(
 def _analyse(
     database: EmbeddedDatabase,
     sql: str,
-    style: ParameterStyle,
+    stmt: text.StatementText,
     in_pages: bool,
     now_us: int,
-    planner: Callable[[TypedStatement], Plan] | None = None,
-) -> Plan:
-    """Does the work of `analyse`, once the database has the statement's settings."""
-    stmt = without_database(text.read(sql, style), database.entries.database.short_name)
+    planner: Callable[[TypedStatement], QueryPlan] | None = None,
+) -> QueryPlan | DdlStatementPlan | ConstraintsPlan:
+    """Plans the client's text `sql`, which was read as `stmt`. For an EXPLAIN, it plans the explained statement."""
+    stmt = without_database(stmt, database.entries.database.short_name)
     stmt = with_temp_schema(with_type_names(database.entries, stmt), database.context)
     # DDL is planned when it runs. Only the query of a CREATE TABLE AS may have parameters, whose types the client
     # needs.
     if stmt.kind == TextKind.DDL and (creation := read_creation(stmt)).parameter_count:
-        source = _analyse(database, creation.query, ParameterStyle.NUMBERED, False, now_us)
-        return Plan(
-            PlanKind.DDL,
-            normalized(sql),
-            source.parameters,
+        source = _analyse(database, creation.query, text.read(creation.query, ParameterStyle.NUMBERED), False, now_us)
+        return DdlStatementPlan(
+            text=normalized(sql),
+            parameters=source.parameters,
             times=source.times,
             type_ids=source.type_ids,
             is_reusable=False,
@@ -196,11 +207,11 @@ def _analyse(
     if stmt.kind == TextKind.LOCK_TABLE:
         return _plan_lock(database, stmt.sql)
     if stmt.kind == TextKind.DDL:
-        return Plan(PlanKind.DDL, normalized(sql))
+        return DdlStatementPlan(text=normalized(sql))
     if stmt.kind == TextKind.CONSTRAINTS:
-        constraints = _constraints(database, stmt)
+        names, defers = _constraints(database, stmt)
         is_reusable = stmt.name_list == ("",)  # this means ALL, which unlike a name does not depend on the catalog
-        return Plan(PlanKind.CONSTRAINTS, normalized(sql), constraints=constraints, is_reusable=is_reusable)
+        return ConstraintsPlan(text=normalized(sql), constraints=names, defers=defers, is_reusable=is_reusable)
 
     # Get the typed tree. If it shows times that depend on PostgreSQL's clock, edit the text and get it again.
     stmt = with_calls(database.connection, stmt)
@@ -218,7 +229,8 @@ def _analyse(
         plan, query = describe(database, stmt.sql)
     plan = replace(plan, text=normalized(sql), names=stmt.names, is_reusable=not literals)
     if stmt.is_explained:
-        plan = _as_explained(database, plan, sql, query)
+        relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
+        permission_checks.refuse_explaining_barriers(database, relation_ids)
 
     runs_code = plan.kind in (PlanKind.BLOCK, PlanKind.CALL) or _runs_code(database, query)
     _refuse_named_sizes(database, query, runs_code)
@@ -227,13 +239,14 @@ def _analyse(
     return plan_typed(database, typed) if planner is None else planner(typed)
 
 
-def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: TypedStatement | None = None) -> Plan:
+def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: TypedStatement | None = None) -> QueryPlan:
     """Returns `typed.plan` completed. For a template, `written` is the statement with its literals."""
-    _, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
+    sql, stmt, identifiers, referenced, plan, query, runs_code, in_pages = typed
     if runs_code:
-        return _settle_explained(_plan_code(database, plan, stmt.sql, query))
+        return _plan_code(database, plan, stmt.sql, query, stmt.is_explained)
     generic_plan = cache(partial(_generic_plan, database, stmt.sql, referenced))
-    plan = permission_checks.check(database, plan, query, referenced, generic_plan)
+    is_dry_run = stmt.is_explained and not text.asks_to_analyze(sql)
+    plan = permission_checks.check(database, plan, query, referenced, generic_plan, is_dry_run)
     if plan.denial is not None:
         return plan
 
@@ -255,7 +268,6 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
         searches = _searches_of_pushdown(database, typed._replace(plan=plan), generic_plan)
     if searches is not None and not stmt.is_explained:
         plan = replace(plan, wanted_indexes=wanted_indexes(searches, query))
-    plan = _settle_explained(plan)
     if plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, referenced):
         with suppress(Untranslatable):
             plan = replace(plan, gathered=_with_inline_plan(database, plan, plan.gathered, table, query))
@@ -264,24 +276,30 @@ def plan_typed(database: EmbeddedDatabase, typed: TypedStatement, written: Typed
     return _with_name_dependencies(database, plan, identifiers, written.query, written.stmt.sql)
 
 
-def _versions_of(entries: Iterable[TableDef]) -> list[tuple[str, int, int]]:
-    """Returns the entries as in `Plan.entries`, each once."""
+def _versions_of(entries: Iterable[TableDef]) -> EntryVersions:
+    """Returns the entries as in `DataPlan.entries`, each once."""
     return list(dict.fromkeys([(entry.name, entry.id, entry.version) for entry in entries]))
 
 
-def _denied_if_closed(database: EmbeddedDatabase, plan: Plan) -> Plan:
+def _in_database[P: StatementPlan](database: EmbeddedDatabase, plan: P) -> P:
+    """Returns the plan with the database on which it relies."""
+    entries = database.entries
+    return replace(plan, database=_versions_of([entries.database]), namespace=entries.namespace)
+
+
+def _denied_if_closed[P: QueryPlan | MaintenancePlan](database: EmbeddedDatabase, plan: P) -> P:
     """Returns the plan with a `denial` if it writes to a database that a move has closed.
 
     What its code writes shows only when that runs (nodes/gateway/execution/code.py).
     """
-    if plan.denial is not None or (plan.is_explained and not plan.is_carried_out):
+    if plan.denial is not None:
         return plan
     names = plan.changed + ([] if plan.gathered is None else plan.gathered.changed_names)
     refusal = write_refusal(database.entries.database, database.context, names)
     return plan if refusal is None else replace(plan, denial=refusal.info)
 
 
-def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
+def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[QueryPlan, Node]:
     """Works like `describe`, and refuses a statement that needs a broken entry (catalog/broken.py). A table with a
     broken index or trigger can still be read, but not written.
     """
@@ -292,7 +310,7 @@ def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]
     return plan, query
 
 
-def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
+def _plan_restore(database: EmbeddedDatabase, sql: str) -> MaintenancePlan:
     """Returns the plan that writes a backup's rows into a table (execution/restoring.py), or one of an undo
     (execution/undoing.py) or a move (execution/moving.py). PostgreSQL must not plan these, because it could call the
     function of a default.
@@ -314,20 +332,31 @@ def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
         child, parent = map(names.index, key.depends_on[:2])
         gathered.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
     changed = [] if kind == PlanKind.JUDGE_UNDO else [table.name]
-    plan = Plan(kind, sql, gathered.parameters, entries=_versions_of(tables), changed=changed, gathered=gathered)
-    return _with_name_dependencies(database, plan, set(), {"": kind})
+    return _maintenance_plan(database, kind, gathered, tables, changed)
 
 
-def _plan_set_sequences(database: EmbeddedDatabase, sql: str) -> Plan:
+def _plan_set_sequences(database: EmbeddedDatabase, sql: str) -> MaintenancePlan:
     """Returns the plan of a SET_SEQUENCES, which has the sequences in place of tables."""
     entries = database.entries
     names = msgspec.json.decode(sql.removeprefix(SET_SEQUENCES), type=list[str])
     sequences = [_relation_named(entries, name, EntryKind.SEQUENCE) for name in names]
     tables = [IndexedTable(without_ddl(entry)) for entry in sequences]
     gathered = GatherPlan(SET_SEQUENCES.strip(), [BYTEA], tables, context=database.context)
-    plan = Plan(PlanKind.SET_SEQUENCES, gathered.sql, gathered.parameters, entries=_versions_of(sequences))
-    plan = replace(plan, changed=[entry.name for entry in sequences], gathered=gathered)
-    return _with_name_dependencies(database, plan, set(), {"": plan.kind})
+    return _maintenance_plan(database, PlanKind.SET_SEQUENCES, gathered, sequences, [entry.name for entry in sequences])
+
+
+def _maintenance_plan(
+    database: EmbeddedDatabase, kind: PlanKind, gathered: GatherPlan, used: list[TableDef], changed: list[str]
+) -> MaintenancePlan:
+    return MaintenancePlan(
+        kind=kind,
+        text=gathered.sql,
+        parameters=gathered.parameters,
+        gathered=gathered,
+        changed=changed,
+        entries=_versions_of(used),
+        absent=database.entries.absent_names(set()),
+    )
 
 
 def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
@@ -338,27 +367,18 @@ def _relation_named(entries: Catalog, name: str, kind: EntryKind) -> TableDef:
     return entry
 
 
-def _as_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
-    """Returns the plan marked as an EXPLAIN. Raises NotSupported if that would reveal what a view hides."""
-    is_carried_out = text.asks_to_analyze(sql)  # until `_settle_explained`
-    plan = replace(plan, is_explained=True, is_carried_out=is_carried_out, explain_format=text.explain_format(sql))
-    relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
-    permission_checks.refuse_explaining_barriers(database, relation_ids)
-    return plan
-
-
-def _settle_explained(plan: Plan) -> Plan:
-    """Decides whether an EXPLAIN carries out its statement, or changes nothing. A plain query needs no choice."""
+def _explained(database: EmbeddedDatabase, plan: QueryPlan, sql: str) -> ExplainPlan:
+    """Returns the plan of the EXPLAIN `sql`. With ANALYZE it carries out any statement but a plain query."""
     gathered = plan.gathered
     has_effects = gathered is not None and (gathered.runs_code or gathered.has_effects or bool(gathered.sequences))
-    if not plan.is_explained or (plan.is_carried_out and (plan.changed or has_effects)):
-        return plan
-    return replace(plan, is_carried_out=False, changed=[])
+    is_carried_out = text.asks_to_analyze(sql) and (bool(plan.changed) or has_effects)
+    query = _denied_if_closed(database, plan) if is_carried_out else replace(plan, changed=[])
+    return ExplainPlan(query, text.explain_format(sql), is_carried_out)
 
 
 def _with_name_dependencies(
-    database: EmbeddedDatabase, plan: Plan, identifiers: set[str], query: Node, sql: str = ""
-) -> Plan:
+    database: EmbeddedDatabase, plan: QueryPlan, identifiers: set[str], query: Node, sql: str = ""
+) -> QueryPlan:
     """Returns the plan with what could change the meaning of the statement's names: a new entry that would hide
     another, or a new overload of a function that it calls.
     """
@@ -394,7 +414,7 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
     return any(entry.kind == EntryKind.TRIGGER for entry in parts) or routines.needs_routine(entries, used)
 
 
-def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
+def _plan_code(database: EmbeddedDatabase, plan: QueryPlan, sql: str, query: Node, is_explained: bool) -> QueryPlan:
     """Returns the completed plan of a statement that may run the code of users.
 
     PostgreSQL is not asked for a generic plan, because planning could already call a function. So even the statement's
@@ -413,7 +433,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     planner.write_to(targets)
     draws = _certain_draws(database, query)
     gathered = replace(planner.plan, sequences=draws, filters_by_calls=filters_by_calls(database, query))
-    if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not plan.is_explained:
+    if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not is_explained:
         scope = Scope(database.names, targets[0], len(plan.parameters))
         gathered = replace(gathered, own_scan=scan_by_keys(query, targets[0], gathered.written[0], scope))
         if (search := scan_of_write(query, gathered.written[0], scope)) is not None:
@@ -429,7 +449,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     return _with_name_dependencies(database, replace(plan, outline=outline(plan)), set(), query)
 
 
-def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
+def _plan_lock(database: EmbeddedDatabase, sql: str) -> QueryPlan:
     """Plans LOCK TABLE as a query that calls our function for each table, just as it runs within code
     (routines/locking.py).
     """
@@ -444,7 +464,9 @@ def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
     except BadRequest as error:
         error.info.detail.pop("position", None)  # it is not in the client's text
         raise
-    return _plan_code(database, replace(plan, kind=PlanKind.LOCK_TABLE, text=normalized(sql)), calls, query)
+    return _plan_code(
+        database, replace(plan, kind=PlanKind.LOCK_TABLE, text=normalized(sql)), calls, query, is_explained=False
+    )
 
 
 def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableDef, int]]:
@@ -477,7 +499,7 @@ def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef
     return [entry for entry in entries if entry and entry.kind in (EntryKind.EXTENSION, EntryKind.COLLATION)]
 
 
-def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
+def _row_types(plan: QueryPlan, loaded: list[TableDef]) -> list[TableDef]:
     """Returns the tables and views whose row types the parameters or the columns have."""
     ids = {*plan.type_ids.values(), *(column.type_id for column in plan.columns)}
     return [
@@ -487,21 +509,21 @@ def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
     ]
 
 
-def _may_be_too_large(plan: Plan) -> bool:
+def _may_be_too_large(plan: QueryPlan) -> bool:
     """Returns whether pushdown may give up on a write, because it has too many rows or a long key."""
     if isinstance(plan.pushdown, InsertPlan):
         return bool(plan.pushdown.table.unbounded_key)
     return plan.kind in (PlanKind.UPDATE, PlanKind.DELETE)
 
 
-def _shows_stored_offsets(plan: Plan) -> bool:
+def _shows_stored_offsets(plan: QueryPlan) -> bool:
     """Returns whether the result has arrays or ranges of times, and the session has its own zone. These are stored as
     texts in UTC, so only PostgreSQL can show them in another zone.
     """
     return bool(plan.times.zone) and any(column.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for column in plan.columns)
 
 
-def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
+def _is_styled(database: EmbeddedDatabase, plan: QueryPlan) -> bool:
     """Returns whether the result may have a value that the session's DateStyle or IntervalStyle changes. Only
     PostgreSQL can show it in that style.
     """
@@ -516,7 +538,7 @@ def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
     return False
 
 
-def _shows_stored_texts(database: EmbeddedDatabase, plan: Plan, loaded: list[TableDef]) -> bool:
+def _shows_stored_texts(database: EmbeddedDatabase, plan: QueryPlan, loaded: list[TableDef]) -> bool:
     """Returns whether the stored texts of the result's values are what PostgreSQL would show, so that the gateway may
     evaluate the statement without it. In a session with its own zone, no user's type qualifies, because it may contain
     times.
@@ -537,7 +559,7 @@ def client_error_positions(stmt: text.StatementText) -> Iterator[None]:
         raise
 
 
-def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
+def describe(database: EmbeddedDatabase, sql: str) -> tuple[QueryPlan, Node]:
     """Has PostgreSQL analyse a text whose entries are loaded. Returns a plan that has only its kind and its types, and
     the typed tree after views are written out.
 
@@ -561,7 +583,7 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     return replace(plan, columns=records.with_fields(database, plan.columns, queries[0])), queries[0]
 
 
-def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Plan:
+def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> QueryPlan:
     """Returns a plan that has only the types of the parameters and the columns."""
     parameters = [database.names.result_type(str(described.param_type(at))) for at in range(described.nparams)]
     columns = [
@@ -574,10 +596,12 @@ def _typed(database: EmbeddedDatabase, kind: PlanKind, described: Result) -> Pla
     ]
     type_ids = {at: id for at, (_, id) in enumerate(parameters) if id}
     names = [name for name, _ in parameters]
-    return Plan(kind, "", names, columns=tuple(columns), times=database.names.times, type_ids=type_ids)
+    return QueryPlan(
+        kind=kind, text="", parameters=names, columns=tuple(columns), times=database.names.times, type_ids=type_ids
+    )
 
 
-def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> tuple[Plan, TableDef | None]:
+def _plan_pushdown(database: EmbeddedDatabase, plan: QueryPlan, query: Node) -> tuple[QueryPlan, TableDef | None]:
     """Returns the plan, with a `pushdown` if the shards can run the statement. Also returns its first table, or None if
     it has none that they could use.
     """
@@ -606,7 +630,7 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> tuple
     ), table
 
 
-def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, query: Node) -> bool:
+def _index_may_refuse(database: EmbeddedDatabase, plan: QueryPlan, table: TableDef, query: Node) -> bool:
     """Returns whether an index of the table may refuse a value that the statement writes. The shards keep nothing for
     INCLUDE or for an index such as GiST, so only PostgreSQL would notice.
     """
@@ -623,7 +647,7 @@ def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, q
         database.roll_back({})
 
 
-def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | None, query: Node) -> bool:
+def _may_use_index(database: EmbeddedDatabase, plan: QueryPlan, table: TableDef | None, query: Node) -> bool:
     """Returns whether gathering through an index may beat a pushdown that does not search by the whole key."""
     if query["hasAggs"] == "true" and not query["jointree"]["quals"] and not query["groupClause"]:
         return True  # for min and max
@@ -693,7 +717,7 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "", is_own: bool =
     return statement
 
 
-def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement: Node) -> tuple[Plan, GatherPlan]:
+def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement: Node) -> tuple[QueryPlan, GatherPlan]:
     """Returns `typed.plan` with its `gathered` plan and the entries that it relies on, and the gathered plan alone.
 
     A plan with pushdown stays as it is, unless gathering uses an index or the statement runs `in_pages`. `statement` is
@@ -715,7 +739,7 @@ def _plan_gathered(database: EmbeddedDatabase, typed: TypedStatement, statement:
         time_input=time_input_of(database, statement, nodes),
     )
     source = EmbeddedExpressions(database, partial(_explain, database, is_own=True))
-    planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained, source)
+    planner.read(statement, loaded, in_pages and not plan.changed and not typed.stmt.is_explained, source)
     gathered = planner.plan
     gathered = replace(
         gathered,
@@ -765,7 +789,7 @@ def _reads_estimates(database: EmbeddedDatabase, sql: str, statement: Node) -> b
 
 
 def _with_inline_plan(
-    database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
+    database: EmbeddedDatabase, plan: QueryPlan, gathered: GatherPlan, table: TableDef | None, query: Node
 ) -> GatherPlan:
     """Returns `gathered` with an `inline_plan` if the gateway can evaluate the statement without PostgreSQL. Otherwise
     it returns it unchanged, or raises Untranslatable. `table` is the first one of the query.

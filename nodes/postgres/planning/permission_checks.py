@@ -19,7 +19,7 @@ from nodes.postgres.catalog.privileges import OWNED_KINDS
 from nodes.sql import tree
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.plans.gathered import GatherPlan
-from nodes.sql.plans.kinds import Plan
+from nodes.sql.plans.kinds import QueryPlan
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
 from nodes.sql.schema import EntryKind, TableDef
 from nodes.sql.tree import Node
@@ -41,12 +41,17 @@ _WRITES = ("INSERT", "UPDATE", "DELETE")
 
 
 def check(
-    database: EmbeddedDatabase, plan: Plan, query: Node, loaded: list[TableDef], explain: Callable[[], Node]
-) -> Plan:
+    database: EmbeddedDatabase,
+    plan: QueryPlan,
+    query: Node,
+    loaded: list[TableDef],
+    explain: Callable[[], Node],
+    is_dry_run: bool,
+) -> QueryPlan:
     """Returns the plan with its `grants`, and with a `denial` if a privilege is missing.
 
     `loaded` has the entries that the statement may use. `explain` returns its generic plan, and thereby starts
-    PostgreSQL's executor, which checks the privileges.
+    PostgreSQL's executor, which checks the privileges. An EXPLAIN without ANALYZE `is_dry_run`.
     """
     _refuse_hidden_tables(query)
     # A view uses the privileges of its owner.
@@ -67,7 +72,6 @@ def check(
         if error.info.sqlstate != "42501":
             raise
         # The error's detail tells the gateway that the denied statement was a write.
-        is_dry_run = plan.is_explained and not plan.is_carried_out
         if not is_dry_run and any(_writes(database, node) for node in tree.walk(query)):
             error.info.detail = {**error.info.detail, DENIED_WRITE: True}
         return replace(plan, grants=grants, denial=error.info, is_reusable=False)

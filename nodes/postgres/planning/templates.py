@@ -26,7 +26,7 @@ from nodes.postgres.planning.analysis import TypedStatement, analyse, describe, 
 from nodes.postgres.planning.candidates import TYPES, UNKNOWN, UNNAMED, Candidate, CandidateFinder, Risk, translated
 from nodes.sql.literals import SplitText
 from nodes.sql.plans.gathered import Scan
-from nodes.sql.plans.kinds import Plan, PlanKind, Template
+from nodes.sql.plans.kinds import Plan, PlanKind, QueryPlan, Template
 from nodes.sql.plans.pushdown import SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import shard_sql
@@ -46,7 +46,7 @@ def analyse_as_template(database: EmbeddedDatabase, key: PlanKey, now_us: int, v
     # Two values of a long list show its type as well as all of them.
     sql = split.replaced({at: split.first_two(at) for at in long_lists})
 
-    def plan_template(typed: TypedStatement) -> Plan:
+    def plan_template(typed: TypedStatement) -> QueryPlan:
         if len(typed.plan.parameters) != value_count:
             return plan_typed(database, typed)
         return _TemplateMaker(database, typed, SplitText(sql), split).best_plan()
@@ -55,7 +55,8 @@ def analyse_as_template(database: EmbeddedDatabase, key: PlanKey, now_us: int, v
         return analyse(database, key, now_us, plan_template)
     with suppress(BadRequest):
         plan = analyse(database, (sql, *key[1:]), now_us, plan_template)
-        if plan.template is not None and set(long_lists) <= {*plan.template.literals, *plan.template.ties}:
+        template = plan.template if isinstance(plan, QueryPlan) else None
+        if template is not None and set(long_lists) <= {*template.literals, *template.ties}:
             return plan
     return analyse(database, key, now_us)
 
@@ -74,10 +75,10 @@ class _TemplateMaker:
         self._ties: dict[int, int] = {}
 
     @cached_property
-    def _own(self) -> Plan:
+    def _own(self) -> QueryPlan:
         return plan_typed(self._database, self._typed)
 
-    def best_plan(self) -> Plan:
+    def best_plan(self) -> QueryPlan:
         """Returns the template with the most parameters that is as good as the own plan, or else that plan."""
         try:
             return self._best_template() or self._own
@@ -86,7 +87,7 @@ class _TemplateMaker:
         except Exception:  # mostly RecursionError; not even a bug here should fail a statement that has its own plan
             return self._own
 
-    def _best_template(self) -> Plan | None:
+    def _best_template(self) -> QueryPlan | None:
         candidates = self._candidates()
         highest = max([candidate.risk for candidate in candidates], default=Risk.NONE)
         if highest == Risk.FOLDING and _may_avoid_postgres(self._own):
@@ -100,7 +101,7 @@ class _TemplateMaker:
     def _candidates(self) -> list[Candidate]:
         """Returns no candidates for a statement whose strings may name objects, such as a query of the catalogs."""
         typed = self._typed
-        if not self._has_same_literals or typed.plan.is_explained or not typed.plan.is_reusable:
+        if not self._has_same_literals or typed.stmt.is_explained or not typed.plan.is_reusable:
             return []
         if self._database.reads_catalogs(typed.identifiers, typed.referenced):
             return []
@@ -121,7 +122,7 @@ class _TemplateMaker:
             if candidate.risk == Risk.NONE and "'" not in self._split.literals[candidate.literal]
         ]
 
-    def _is_good(self, plan: Plan, risk: Risk) -> bool:
+    def _is_good(self, plan: QueryPlan, risk: Risk) -> bool:
         """Returns whether a template may stand for the own plan (rule 3). `risk` is the highest of its candidates."""
         if plan.denial is not None or (risk == Risk.FOLDING and _may_avoid_postgres(plan)):
             return False
@@ -129,7 +130,7 @@ class _TemplateMaker:
             return True
         return _is_as_good(plan, self._own)
 
-    def _template(self, candidates: list[Candidate]) -> Plan | None:
+    def _template(self, candidates: list[Candidate]) -> QueryPlan | None:
         """Returns the plan of the text with parameters for these candidates, or None if PostgreSQL refuses that, or
         gives it another tree. The client's own parameters come first.
         """
@@ -239,17 +240,17 @@ def _is_same_tree(original: Node, changed: Node, compare: _Comparison) -> bool:
 # -- rule 3
 
 
-def _may_avoid_postgres(plan: Plan) -> bool:
+def _may_avoid_postgres(plan: QueryPlan) -> bool:
     return plan.pushdown is not None or plan.gathered is None or plan.gathered.inline_plan is not None
 
 
-def _may_lack_top_n(plan: Plan, query: Node) -> bool:
+def _may_lack_top_n(plan: QueryPlan, query: Node) -> bool:
     """Returns whether another order of the joins might let a statement read only its first rows."""
     is_summary = query["hasAggs"] == "true" or query["groupClause"] or query["distinctClause"]
     return plan.gathered is not None and plan.gathered.top_n is None and len(plan.gathered.scans) > 1 and not is_summary
 
 
-def _is_as_good(plan: Plan, own: Plan) -> bool:
+def _is_as_good(plan: QueryPlan, own: QueryPlan) -> bool:
     """Returns whether a template finds its rows like the statement's `own` plan. Each optional part of a gathered plan
     saves work, so the template may have more of them, but must lack none.
     """
@@ -257,7 +258,7 @@ def _is_as_good(plan: Plan, own: Plan) -> bool:
     return _access_paths(plan) == _access_paths(own) and all(new is not None or old is None for new, old in parts)
 
 
-def _access_paths(plan: Plan) -> list[Any]:
+def _access_paths(plan: QueryPlan) -> list[Any]:
     """Returns what decides where the plan runs, and which rows it reads and locks."""
     paths: list[Any] = [type(plan.pushdown), plan.catalog]
     if isinstance(plan.pushdown, SearchPlan) and (route := plan.pushdown.route):

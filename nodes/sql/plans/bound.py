@@ -37,7 +37,7 @@ class MergePlan(msgspec.Struct, array_like=True, frozen=True):
 
 class GatherStatement(msgspec.Struct, array_like=True):
     """Holds a gathered statement with the `values` of its parameters, followed by the CLOCKS. `entries` are
-    as in `Plan`. With a `page`, only that part of its result is wanted. The other fields are as in `Statement`."""
+    as in `DataPlan`. With a `page`, only that part of its result is wanted. The other fields are as in `Statement`."""
 
     plan: GatherPlan
     values: list[Any]
@@ -57,7 +57,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
 
 
 class PlanLabels(msgspec.Struct, array_like=True, frozen=True):
-    """Holds what the statistics and the traces show of a plan. The fields are those of `Plan`."""
+    """Holds what the statistics and the traces show of a plan. The fields are those of `QueryPlan`."""
 
     generic_text: str = ""
     namespace: str = UNKNOWN_NAMESPACE
@@ -113,20 +113,20 @@ class BoundStatement(msgspec.Struct, array_like=True):
     gathered: GatherStatement | None = None
     is_explained: bool = False
     catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
-    constraints: tuple[tuple[str, ...], bool] | None = None  # see `Plan`
+    constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
     as_text: bool = False
     description: Description | None = None  # the statement is only described
     unlockable_table: str = ""  # see `prepare.refuse_locks_on_system_tables`
     zone: str = ""  # see `TimeSettings`
-    absent: tuple[str, ...] = ()  # see `Plan`
+    absent: tuple[str, ...] = ()  # see `DataPlan`
     explain_format: ExplainFormat = ExplainFormat.TEXT
     searched_table: TableDef | None = None  # the one that its `fragments` search, if it is explained
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
-    granting_ids: tuple[int, ...] = ()  # the ids of the entries in `Plan.grants`
+    granting_ids: tuple[int, ...] = ()  # the ids of the entries in `DataPlan.grants`
     labels: PlanLabels = PlanLabels()
     caller: Caller = Caller()
     outcome: RunOutcome = msgspec.field(default_factory=RunOutcome)
-    is_carried_out: bool = False  # see `Plan`
+    is_carried_out: bool = False  # see `ExplainPlan`
     written_keys: list[tuple[Any, ...]] | None = None  # None until they are computed (gather/keyed_writes.py)
 
     def have_shards_check_grants(self) -> None:

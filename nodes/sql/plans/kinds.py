@@ -1,4 +1,4 @@
-"""Defines the plan of a whole statement."""
+"""Defines the plans of whole statements, with a type for each kind. `Plan` is their union."""
 
 from __future__ import annotations
 
@@ -82,44 +82,80 @@ class WantedIndex(msgspec.Struct, array_like=True, frozen=True):
     gain: IndexGain
 
 
-class Plan(msgspec.Struct, array_like=True, frozen=True):
-    """Describes one statement.
+EntryVersions = list[tuple[str, int, int]]  # the name, id and version of each entry
 
-    `parameters` has the types of the parameters, and `names` their names if they are written as `:name`. `changed`
-    names the tables that it writes or locks.
 
-    `entries` has the name, id and version of each entry that the plan relies on. The plan is valid while those in
-    `entries`, `database` and `grants` are unchanged, and no entry has a name in `absent`. Unless `catalog` is -1, the
-    catalog must also keep that version.
+class StatementPlan(msgspec.Struct, array_like=True, frozen=True, kw_only=True):
+    """The base of the plans, with what every statement has. It is valid while the entry in `database` is unchanged."""
+
+    text: str  # normalized, for the statistics
+    generic_text: str = ""  # for pg_stat_statements
+    parameters: list[str] = []  # their types
+    type_ids: dict[int, int] = {}  # see `Description`
+    times: TimeSettings = DEFAULT_TIMES
+    database: EntryVersions = []  # no shard checks or locks this entry
+    namespace: str = UNKNOWN_NAMESPACE  # identifies its database in the statistics, whatever name that gets later
+    is_reusable: bool = True  # it may be cached
+
+
+class DdlStatementPlan(StatementPlan, tag="ddl", frozen=True, kw_only=True):
+    """Stands for a schema change. That gets its `DdlPlan` only when it runs, under its locks."""
+
+
+class ConstraintsPlan(StatementPlan, tag="constraints", frozen=True, kw_only=True):
+    """Plans SET CONSTRAINTS. `constraints` has the names of their entries, or "" for ALL."""
+
+    constraints: tuple[str, ...]
+    defers: bool
+
+
+class DataPlan(StatementPlan, frozen=True, kw_only=True):
+    """The base of the plans that read or write rows. `changed` names the tables that it writes or locks.
+
+    It is valid while the `entries` and the `grants` are unchanged, and no entry has a name in `absent`. Unless
+    `catalog` is -1, the catalog must also keep that version.
     """
 
     kind: PlanKind
-    text: str  # normalized, for the statistics
-    parameters: list[str] = []
-    names: list[str] | None = None
-    columns: tuple[Column, ...] = ()
-    entries: list[tuple[str, int, int]] = []
-    catalog: int = -1
     changed: list[str] = []
+    entries: EntryVersions = []
+    grants: EntryVersions = []  # see `Fragment`
+    absent: tuple[str, ...] = ()  # see `Catalog.absent_names`
+    catalog: int = -1
+    denial: ErrorInfo | None = None  # it can be described, but running it raises this, as for a missing privilege
+
+
+class MaintenancePlan(DataPlan, tag="maintenance", frozen=True, kw_only=True):
+    """Plans a statement of a restore, an undo or a move, which is no SQL. `gathered` only lists its tables."""
+
+    gathered: GatherPlan
+
+
+class QueryPlan(DataPlan, tag="query", frozen=True, kw_only=True):
+    """Plans a query or a write, or else DO, CALL or LOCK TABLE, which are gathered statements with code.
+
+    It has a `pushdown` if the shards can run it, and is `gathered` if they cannot, or if an index may spare them a
+    scan. Only a plan with a `denial` may have neither.
+    """
+
+    names: list[str] | None = None  # those of the parameters, if they are written as `:name`
+    columns: tuple[Column, ...] = ()
     pushdown: SearchPlan | InsertPlan | None = None
     gathered: GatherPlan | None = None
-    is_explained: bool = False
-    is_reusable: bool = True  # it may be cached
-    constraints: tuple[tuple[str, ...], bool] | None = None  # the names in SET CONSTRAINTS, and whether it defers them
-    times: TimeSettings = DEFAULT_TIMES
-    type_ids: dict[int, int] = {}  # see `Description`
     template: Template | None = None
-    absent: tuple[str, ...] = ()  # see `Catalog.absent_names`
-    database: list[tuple[str, int, int]] = []  # like `entries`, but no shard checks or locks it
     outline: str = ""  # see outline.py
-    explain_format: ExplainFormat = ExplainFormat.TEXT
-    grants: list[tuple[str, int, int]] = []  # see `Fragment`
-    denial: ErrorInfo | None = None  # its role lacks a privilege, so it can be described, but running it raises this
     wanted_indexes: tuple[WantedIndex, ...] = ()
-    generic_text: str = ""  # for pg_stat_statements
-    namespace: str = UNKNOWN_NAMESPACE  # identifies its database in the statistics, whatever name that gets later
-    is_carried_out: bool = False  # it `is_explained` with ANALYZE, and keeps its writes, locks and effects
 
+
+class ExplainPlan(msgspec.Struct, array_like=True, tag="explain", frozen=True):
+    """Plans the EXPLAIN of a `query`. If it `is_carried_out`, it keeps its writes, locks and effects."""
+
+    query: QueryPlan
+    format: ExplainFormat
+    is_carried_out: bool
+
+
+Plan = QueryPlan | ExplainPlan | DdlStatementPlan | ConstraintsPlan | MaintenancePlan
 
 _EXPLAIN_TYPES = {
     ExplainFormat.TEXT: TEXT,

@@ -10,7 +10,7 @@ from nodes.core.txn.messages import Execute, Finish
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.fragments import Fragment
-from nodes.sql.plans.kinds import Plan, PlanKind
+from nodes.sql.plans.kinds import DdlStatementPlan, Plan
 from nodes.sql.schema import CATALOG_TABLE, TEXT, EntryKind
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -43,7 +43,7 @@ class SqlShard(ShardReplica):
 
     def fragment(self, sql: str, number: int = 0) -> Fragment:
         plan = plan_of(self.schema, sql)
-        if plan.kind == PlanKind.DDL:
+        if isinstance(plan, DdlStatementPlan):
             # The change takes effect at the commit, as on `s0`, so that it needs no steps.
             return replace(self.schema.plan_change(sql).planned.fragment, spills_ddl=False)
         assert plan.pushdown is not None, f"{sql} is gathered"

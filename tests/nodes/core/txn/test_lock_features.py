@@ -21,7 +21,7 @@ from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.fragments import Revocation
 from nodes.sql.locks import WaitPolicy
-from nodes.sql.plans.kinds import PlanKind
+from nodes.sql.plans.kinds import DdlStatementPlan
 from nodes.sql.plans.pushdown import InsertPlan, SearchPlan
 from nodes.sql.schema import TableDef, definition_id
 from nodes.sql.shard_map import ShardMap
@@ -251,7 +251,7 @@ REFUSED = {
 def shape_of(schema: Schema, query: Statement) -> str:
     """Returns the statement's kind and how it selects rows, judging by its locks."""
     plan = schema.plan(query.sql)
-    if plan.kind == PlanKind.DDL:
+    if isinstance(plan, DdlStatementPlan):
         return f"ddl {query.sql.split()[0].lower()}"
     if isinstance(pushdown := plan.pushdown, InsertPlan):
         return "insert one row" if len(pushdown.rows) == 1 else "insert many rows"
