@@ -448,12 +448,10 @@ class InteractiveTxn:
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
         """Ends the transaction after its commit has ended, or after a shard has aborted it."""
         if isinstance(result, Committed):
-            self._host.counts.add(Tally.COMMITTED)
-            self._end(
-                Reply(
-                    self.id, TxnState.COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts
-                )
-            )
+            if result.rows:  # a transaction that has used no shard has nothing to commit
+                self._host.counts.add(Tally.COMMITTED)
+            token = self._registry.attempts.session_token(result)
+            self._end(Reply(self.id, TxnState.COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=token))
             return
         may_read = partial(self._registry.gateway.statements.authorizer.may_read, self.user, self._context)
         error, cause = self._registry.attempts.failure(result, may_read)

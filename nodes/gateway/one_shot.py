@@ -326,6 +326,8 @@ class OneShotRequest:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
         self.locking = access
         self.ddl = None
+        # Only an SQL client does not see `commit_ts`, which others may use even if nothing was written.
+        access.session.needs_decision = not self.is_local or self._needs_coordinator()
         statements = run.statements
         now_us = run.now_us
         is_ddl = self.bound_statements[0].kind == PlanKind.DDL
@@ -341,6 +343,9 @@ class OneShotRequest:
         if access.notices or access.fired_effects:
             results[-1] = extended(results[-1], access.notices, access.fired_effects)
         self._results = results
+
+    def _needs_coordinator(self) -> bool:
+        return self._idempotency_key is not None or self.bound_statements[0].kind == PlanKind.DDL
 
     def _begin_ddl(self, access: LockingAccess) -> TransactionalDdl:
         self.ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
@@ -394,10 +399,7 @@ class OneShotRequest:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
         first = self.bound_statements[0]
-        needs_coordinator = self._idempotency_key is not None or first.kind == PlanKind.DDL
-        anchor = 0 if single is not None or needs_coordinator else gateway.statements.only_shard(first)
-        # Only an SQL client does not see `commit_ts`, which others may use even if nothing was written.
-        needs_decision = needs_coordinator or not self.is_local
+        anchor = 0 if single is not None or self._needs_coordinator() else gateway.statements.only_shard(first)
         record = self._begin(commit_group, anchor, shards)
         txn = record.txn
         if single is not None:
@@ -424,7 +426,7 @@ class OneShotRequest:
             body = partial(self._run_in_steps, run)
             try:
                 outcome = await attempt_in_steps(
-                    gateway, txn, self._priority, commit_group, record, deadline, body, self._on_votes, needs_decision
+                    gateway, txn, self._priority, commit_group, record, deadline, body, self._on_votes
                 )
             finally:
                 if self.locking is not None:  # a retry keeps the priority that the first step has got
@@ -568,8 +570,7 @@ class OneShotRequest:
     async def _reply(self, outcome: Committed) -> Reply:
         """Returns the reply to a commit. It merges the shards' rows, unless `_check` has done that."""
         assert self._record is not None, "a commit has its attempt"
-        seen_ts = outcome.seen_ts if outcome.commit_ts else max(outcome.seen_ts, self._gateway.attempts.newest_ts)
-        ts = max(seen_ts, self.request.session_token)  # a session token never goes back, not even behind a snapshot
+        ts = max(self._gateway.attempts.session_token(outcome), self.request.session_token)  # it never goes back
         reply = Reply(
             self.id,
             TxnState.COMMITTED,

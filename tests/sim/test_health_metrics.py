@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -11,12 +12,12 @@ import pytest
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.execution.known_statements import ReadRun
 from nodes.gateway.tasks import Future
-from nodes.recorders.activity import BULK_ROWS, RequestKind
+from nodes.recorders.activity import BULK_ROWS, RequestKind, Tally
 from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND
-from tests.sim.lockstep import lockstep, roles_sql
+from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
-from txstore.protocol.messages import ActivityRequest
+from txstore.protocol.messages import ActivityRequest, TxnOp, TxnRequest
 
 UPDATE = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
 
@@ -84,6 +85,23 @@ def test_bulk_work_has_no_latency(server: SimServer, texts: list[str], is_measur
     assert not str(answers[-1])[0].isdigit(), "a sqlstate"
     assert answers[-1] != "ROLLBACK"
     assert sum(measured(server, kind, "_count") for kind in RequestKind) - before == is_measured
+
+
+def test_only_a_transaction_that_has_used_a_shard_counts_as_a_commit(server: SimServer) -> None:
+    def commits() -> int:
+        server.cluster.run(2 * SECOND)  # the totals lack the current second
+        return server.driver.counts.totals[Tally.COMMITTED]
+
+    before = commits()
+    client = Client(server.cluster, server.driver.node)
+    interactive = server.driver.gateway.interactive
+    client.call(partial(interactive.begin, 0, b""))
+    client.call(partial(interactive.handle, TxnRequest(0, client.response.id, TxnOp.COMMIT, 0, [])))
+    assert client.response.state == "committed"
+    assert run(server.connect(), "BEGIN", "SELECT count(*) FROM other", "COMMIT")[-1] == "COMMIT"
+    assert commits() == before
+    run(server.connect(), "BEGIN", UPDATE, "COMMIT")
+    assert commits() == before + 1
 
 
 def test_a_rollback_counts_under_the_error_that_forced_it(server: SimServer) -> None:

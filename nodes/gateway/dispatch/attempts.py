@@ -17,7 +17,7 @@ from typing import Any
 from nodes.constants import ORACLE_GROUP
 from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
-from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachable
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import Decided, Finished, LeaderRedirect, RefusalCause, Refused, Voted, Wound
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
@@ -71,6 +71,13 @@ class AttemptRegistry:
         future = self._deadlines.until(deadline, "timestamp", ORACLE_GROUP)
         self._request_timestamp(future.resolve)
         return future
+
+    def session_token(self, outcome: Committed) -> int:
+        """Returns a timestamp that covers all that a committed transaction has read or written.
+
+        One that has logged nothing may have read snapshots, of which the shards' votes say nothing.
+        """
+        return outcome.seen_ts if outcome.commit_ts else max(outcome.seen_ts, self.newest_ts)
 
     def has_recent_timestamp(self) -> bool:
         """Returns whether an id may be generated without `fetch_timestamp`.

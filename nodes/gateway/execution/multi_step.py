@@ -32,24 +32,19 @@ TxnBody = Callable[[LockingAccess], Awaitable[None]]
 
 
 def commit_steps(
-    gateway: Services,
-    session: TxnSession,
-    deadline: int,
-    validate: Validator,
-    callback: Callable[[Any], None],
-    needs_decision: bool = False,
+    gateway: Services, session: TxnSession, deadline: int, validate: Validator, callback: Callable[[Any], None]
 ) -> None:
     """Ends the session, and begins the `Attempt` that commits it: in one phase if it has stayed on its anchor shard,
     and otherwise through its commit group (docs/architecture/transactions.md#two-phase-commit).
 
-    If it has not written, nothing is logged, unless it `needs_decision`.
+    If it has not written, nothing is logged, unless the session `needs_decision`.
     """
     txn = session.txn
     shards = session.end()
     if not shards:
         callback(Committed(0, {}, 0))
         return
-    read_only = not (session.may_have_written or needs_decision)
+    read_only = not (session.may_have_written or session.needs_decision)
     last = {shard: FinalStep(steps.step + 1, steps.base_step, steps.incarnation) for shard, steps in shards.items()}
     parts: FragmentsByShard = {shard: [] for shard in last}
     at_anchor = session.may_commit_at_anchor and gateway.attempts.refuse_outdated(txn) is None
@@ -92,13 +87,12 @@ async def attempt_in_steps(
     deadline: int,
     work: TxnBody,
     validate: Validator,
-    needs_decision: bool,
 ) -> Any:
     """Runs `work` as the transaction `txn`, and commits it.
 
     Returns the outcome of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work` is an abort. Raises
     StalePlan after rolling back. `validate` gets the votes of two phases, and may still refuse the commit. `record` is
-    the trace, if there is one. `needs_decision` is as in `commit_steps`.
+    the trace, if there is one.
     """
     attempts = gateway.attempts
     # The steps end with None or with their failure. A shard that aborts the transaction ends them early.
@@ -110,7 +104,7 @@ async def attempt_in_steps(
     async def run() -> Refused | StalePlan | None:
         try:
             await work(access)
-            if needs_decision and not session.shards:  # a decision needs a participant
+            if session.needs_decision and not session.shards:  # a decision needs a participant
                 await across_splits(gateway.host, partial(_join_any_shard, gateway, access, deadline))
         except StoreError as error:
             return Refused(txn, commit_group, RefusalCause.FAILED, error=error.info)
@@ -134,7 +128,7 @@ async def attempt_in_steps(
             raise failure
         return Aborted(failure)
     ended = Future[Any]()
-    commit_steps(gateway, session, deadline, validate, ended.resolve, needs_decision)
+    commit_steps(gateway, session, deadline, validate, ended.resolve)
     outcome = await ended
     attempts.running.pop(txn, None)
     return outcome
@@ -154,6 +148,11 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
     it (deadlocks.py), and would otherwise miss the cycle in which `work` waits for a transaction that waits for the
     caller.
     """
+
+    def decided_work(access: LockingAccess) -> Awaitable[None]:
+        access.session.needs_decision = True
+        return work(access)
+
     attempts = gateway.attempts
     while True:
         await attempts.fetch_timestamp(deadline)
@@ -162,7 +161,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
         if not priority or not priorities.has_timestamp(priority):
             priority = priorities.timestamp_priority(attempts.newest_ts, priority or txn)
         validate = partial(refuse_if_outdated, attempts, txn)
-        outcome = await attempt_in_steps(gateway, txn, priority, commit_group, None, deadline, work, validate, True)
+        outcome = await attempt_in_steps(gateway, txn, priority, commit_group, None, deadline, decided_work, validate)
         if isinstance(outcome, Committed):
             return
         if not isinstance(outcome, Aborted):

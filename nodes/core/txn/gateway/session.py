@@ -98,6 +98,7 @@ class TxnSession:
         self._prepares = False
         self._is_giving_way = False  # the running step must fail wherever it waits, to break a deadlock
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
+        self.needs_decision = False  # its commit is logged even if it has written nothing
         self._needs_two_phases = False  # a shard may have prepared or spilled, even if that was undone
         self.shards: dict[str, ShardSteps] = {}
         self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
