@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodes.lru import LruCache
 from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.postgres.routines.code import EvaluateCode
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.workers.tasks import WorkerTask
 from txstore.protocol.requests import Column
@@ -45,14 +46,13 @@ class SentPlans:
 
     def shortened(self, task: WorkerTask) -> WorkerTask:
         """Returns the task as the worker must get it, and notes what the worker keeps from then on."""
-        work = task.work
-        if not isinstance(work, EvaluateGathered):
+        if (work := _evaluation_in(task)) is None:
             return task
         plan = work.gathered.plan
         kept = self._plans.get(id(plan))
         if kept is not None and (kept.columns is work.columns or kept.columns == work.columns):
             gathered = replace(work.gathered, plan=_LEFT_OUT)
-            return WorkerTask(task.path, replace(work, gathered=gathered, columns=(), plan_id=kept.id))
+            return _with_evaluation(task, replace(work, gathered=gathered, columns=(), plan_id=kept.id), [])
         size = max(MIN_PLAN_BYTES, len(msgspec.msgpack.encode((plan, work.columns))))
         if kept is not None or size > MAX_PLAN_BYTES:
             return task
@@ -61,7 +61,7 @@ class SentPlans:
             forgotten.append(self._plans.pop_oldest().id)
         kept = KeptPlan(next(self._ids), plan, work.columns)
         self._plans.put(id(plan), kept, size)
-        return WorkerTask(task.path, replace(work, plan_id=kept.id), forgotten)
+        return _with_evaluation(task, replace(work, plan_id=kept.id), forgotten)
 
     def clear(self) -> None:
         self._plans = LruCache(MAX_KEPT_BYTES)
@@ -80,11 +80,22 @@ class ReceivedPlans:
         """Undoes `SentPlans.shortened`."""
         for plan_id in task.forgotten_plans:
             del self._plans[plan_id]
-        work = task.work
-        if isinstance(work, EvaluateGathered) and work.plan_id:
+        work = _evaluation_in(task)
+        if work is not None and work.plan_id:
             kept = self._plans.setdefault(work.plan_id, KeptPlan(work.plan_id, work.gathered.plan, work.columns))
             work.gathered.plan = kept.plan
             work.columns = kept.columns
 
     def clear(self) -> None:
         self._plans.clear()
+
+
+def _evaluation_in(task: WorkerTask) -> EvaluateGathered | None:
+    work = task.work.task.work if isinstance(task.work, EvaluateCode) else task.work
+    return work if isinstance(work, EvaluateGathered) else None
+
+
+def _with_evaluation(task: WorkerTask, work: EvaluateGathered, forgotten_plans: list[int]) -> WorkerTask:
+    if isinstance(task.work, EvaluateCode):
+        return WorkerTask(task.path, replace(task.work, task=replace(task.work.task, work=work)), forgotten_plans)
+    return WorkerTask(task.path, work, forgotten_plans)

@@ -166,14 +166,14 @@ class Client:
     def __init__(self, cluster: LockstepCluster, node: int, user: int = 0) -> None:
         self.cluster = cluster
         self.isolation = Isolation.SERIALIZABLE
-        self._user = user
+        self.user = user
         self.driver = cluster.drivers()[node - 1]
         self.response: Any = None
 
     def request(self, sql: str, *params: Any, needs_snapshot_ts: bool = False, timeout_ms: int = 300) -> Call:
         statement = Statement(sql, list(params), isolation=self.isolation)
         request = Request([statement], timeout_ms, needs_snapshot_ts=needs_snapshot_ts)
-        return partial(self.driver.gateway.submit, request, self._user, False, b"", lambda id: None)
+        return partial(self.driver.gateway.submit, request, self.user, False, b"", lambda id: None)
 
     def rows(self, sql: str, *params: Any, **options: Any) -> Any:
         """Returns the rows of a statement, or the code of its error."""

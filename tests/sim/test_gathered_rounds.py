@@ -61,12 +61,12 @@ def test_a_write_reads_nothing_twice(cluster: LockstepCluster, sql: str, first_i
     assert client.response.results[0].row_count == 1
 
 
-def test_a_trigger_does_not_read_or_refresh_the_row_that_its_statement_has_locked(cluster: LockstepCluster) -> None:
-    """It checks the catalog, locks the table, draws a timestamp, reads and locks the row, draws an id, and writes."""
+def test_a_write_by_key_needs_no_snapshot_if_its_trigger_only_writes(cluster: LockstepCluster) -> None:
+    """It checks the catalog, reads the row under its lock, draws an id, and writes."""
     client = Client(cluster, 1)
     client.isolation = Isolation.READ_COMMITTED
     rounds = [client.rounds("UPDATE stock SET units = units - 1 WHERE id = $1", 1) for _ in range(4)]
-    assert rounds[-1] == 6 + 3
+    assert rounds[-1] == 4 + 3
     assert client.rows("SELECT sum(units) FROM moves") == [[-4]]
 
 

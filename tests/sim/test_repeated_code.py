@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -143,3 +144,80 @@ def test_a_kept_check_replaces_no_constraint_of_a_user(app: Client) -> None:
     admin.rounds("CREATE TRIGGER pass BEFORE INSERT ON forms FOR EACH ROW EXECUTE FUNCTION pass()")
     admin.rounds("INSERT INTO forms VALUES ('{}')")
     assert admin.rows("INSERT INTO forms VALUES ('[]')") == "constraint"
+
+
+class TestWriteByKey:
+    """Its trigger usually only writes, so it locks its row without searching a snapshot."""
+
+    SELL = "UPDATE stock SET units = $2 WHERE id = $1"
+
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def holder(app: Client) -> Client:
+        admin = Client(app.cluster, 1)
+        for sql in (
+            "CREATE TABLE stock (id int PRIMARY KEY, units int)",
+            "CREATE TABLE sales (id serial PRIMARY KEY, units int)",
+            "INSERT INTO stock SELECT generate_series(1, 9), 0",
+            """CREATE FUNCTION sell() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                IF NEW.units = -1 THEN NEW.units := (SELECT count(*) FROM owners); END IF;
+                INSERT INTO sales (units) VALUES (NEW.units);
+                RETURN CASE WHEN NEW.units <> -2 THEN NEW END; END $$""",
+            "CREATE TRIGGER sell BEFORE UPDATE ON stock FOR EACH ROW EXECUTE FUNCTION sell()",
+            "GRANT ALL ON stock, sales, sales_id_seq TO app",
+        ):
+            admin.rounds(sql)
+        return admin
+
+    @pytest.fixture(autouse=True)
+    def learn(self, app: Client, holder: Client) -> None:
+        assert [runs_of(app, self.SELL, 1, 5) for _ in range(4)][-1] == 1
+
+    @contextmanager
+    def holding(self, client: Client, sql: str, *params: Any) -> Iterator[None]:
+        interactive = client.driver.gateway.interactive
+        client.rounds_of(partial(interactive.begin, client.user, b""))
+        id = client.response.id
+        statement = Statement(sql, list(params), isolation=Isolation.READ_COMMITTED)
+        client.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.RUN, 0, [statement], user=client.user)))
+        try:
+            yield
+        finally:
+            client.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.COMMIT, user=client.user)))
+
+    def test_another_search_of_its_trigger_waits_for_no_lock_and_wastes_no_id(
+        self, app: Client, holder: Client
+    ) -> None:
+        with self.holding(holder, "UPDATE owners SET name = name WHERE id = 201"):
+            assert app.rows(self.SELL, 2, -1) == []
+        assert app.rows("SELECT units FROM stock WHERE id = 2") == [[9]]
+        assert app.rows("SELECT max(id) - count(*) FROM sales") == [[0]]
+
+    def test_it_does_not_wait_for_a_row_that_is_being_inserted(self, app: Client, holder: Client) -> None:
+        with self.holding(holder, "INSERT INTO stock VALUES (20, 0)"):
+            assert app.rows(self.SELL, 20, 5) == []
+            assert app.response.results[0].row_count == 0
+
+    def test_it_keeps_no_lock_on_a_missing_row(self, app: Client, holder: Client) -> None:
+        with self.holding(app, self.SELL, 21, 5):
+            assert holder.rows("INSERT INTO stock VALUES (21, 0)") == []
+
+    def test_its_trigger_keeps_its_writes_and_the_lock_of_a_row_that_it_spares(
+        self, app: Client, holder: Client
+    ) -> None:
+        with self.holding(app, self.SELL, 3, -2):
+            holder.rows("SELECT FROM stock WHERE id = 3 FOR UPDATE NOWAIT")
+            assert holder.response.info.sqlstate == "55P03"
+        assert app.rows("SELECT count(*) FROM sales WHERE units = -2") == [[1]]
+
+    def test_a_restart_gives_a_random_choice_no_second_chance(self, app: Client) -> None:
+        keys = []
+        run = EvaluateCode.run
+
+        def noting_key(task: EvaluateCode, evaluator: Any) -> Any:
+            keys.append(task.task.work.random_key)
+            return run(task, evaluator)
+
+        with patch.object(EvaluateCode, "run", noting_key):
+            app.rounds(self.SELL, 4, -1)
+        assert (len(keys) > 2, len(set(keys))) == (True, 1)

@@ -12,7 +12,8 @@ that it looks for, so its result and its writes count.
 A statement's *execution profile* is what the gateway remembers of its last execution: the tables that it wrote, and the
 values that it drew from sequences. A write by key that has a profile begins with its own rows. If its triggers have
 read no rows, and twice drawn the same number of values, it also takes these values first. So a write with an audit
-trigger takes one run. The first run also gets the rows that the code is expected to look up (expected_rows.py).
+trigger takes one run. It even needs no snapshot, because it searches by key (isolation.py), until its code looks for
+other rows. The first run also gets the rows that the code is expected to look up (expected_rows.py).
 
 A run that lacks rows may take a branch that the real one does not take. If it has rows that its caller may not read,
 the keys that it looks for there may be secrets, which a lock would give away. So its reads are first *previewed* in a
@@ -33,7 +34,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
-from nodes.gateway.execution.access import NO_OP, LockingAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import extended_raw
 from nodes.gateway.execution.expected_rows import read_expected
 from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
@@ -41,6 +42,7 @@ from nodes.gateway.execution.postgres_runs import PostgresRuns
 from nodes.gateway.execution.row_marks import lock_chosen
 from nodes.gateway.execution.row_set import MAX_IN_MEMORY_BYTES, GatheredRows
 from nodes.gateway.execution.scans import ScanReader
+from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.execution.state import Execution
 from nodes.gateway.execution.supply_loop import evaluate
@@ -49,7 +51,7 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.checkpoints import ChangedSequence, Recording
 from nodes.postgres.routines.code import EvaluateCode
-from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
+from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile, additions_of, with_additions
 from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
 from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.access import write_refusal
@@ -59,6 +61,7 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.locks import RowLocks, WaitPolicy
+from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.gathered import GatherPlan, Scan, TriggerEvent
 from nodes.sql.plans.kinds import PlanKind
 from txstore.errors import ConstraintViolation, LockNotAvailable, TooLarge
@@ -101,6 +104,7 @@ class CodeRunner:
         self._reads = execution.reads
         self._bound = execution.bound
         self._gathered = execution.gathered
+        self._original = execution.plan
         self._marks = execution.marks
         self._rows = GatheredRows(execution, may_use_files=True)
         self._reader = ScanReader(execution)
@@ -128,7 +132,9 @@ class CodeRunner:
         self._unlocked: dict[int, tuple[Scan, list[bytes]]] = {}
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has seen only the first ones
         self._may_catch_lock_errors = False
-        self._scan_count = 0  # of all runs
+        self._scan_count = 0  # of all runs, without a scan for its own rows that was read before them
+        self._has_all_own_rows = False  # each key that it names has a row
+        self._searches_by_key = writer is not None and writer.session.probes
         self._clock_readings = list(self._gathered.random_seed.clock_readings)  # the next run gets these times again
         self._preview: _Preview | None = None  # if some of the rows are only previewed
         self._unlocked_reads: ShardReads | None = None  # serves the reads while they are previewed
@@ -156,11 +162,16 @@ class CodeRunner:
     async def _evaluate(self, execution: Execution) -> GatherResult:
         """Repeats the run until one counts, writes its changes, and remembers the statement's profile."""
         try:
-            key = self._profile_key()
+            key = b""
+            if not execution.catalog_ts:
+                events = self._discovery.events
+                key = _profile_key(self._gateway, self._reads.access, self._bound, self._gathered, events)
             profiles = self._gateway.execution_profiles
             self._discovery.profile = profile = profiles.get(key)
             if profile is not None:
                 await self._anticipate(profile)
+            elif self._searches_by_key:
+                raise Restart(Reason.SEARCH_ABANDONED)
             run: CodeResult = await evaluate(execution.reads, await self._task(), self._supply)
             outcome = await self._finish(run)
             if key and run.profile is not None:
@@ -187,13 +198,11 @@ class CodeRunner:
         row_count = 1
         own_rows: Fetched | None = None
         if (scan := self._plan.own_scan) is not None:
-            self._execution.plan = replace(self._plan, scans=[scan])
-            self._marks.note(self._plan)
-            fetched = await self._try_fetch([await self._read_plan(0, {})])
-            if fetched is None or fetched[0].size > MAX_ANTICIPATED_BYTES:
+            own_rows = await self._read_own_rows(scan)
+            if self._searches_by_key and not self._has_all_own_rows:  # it must not keep the lock of a missing row
+                raise Restart(Reason.SEARCH_ABANDONED)
+            if own_rows is None:
                 return
-            own_rows = fetched[0]
-            self._rows.add(scan.table, own_rows.packed)
             row_count = sum([batch.row_count for batch in own_rows.batches])
         for table, packed in await read_expected(self._execution, profile.lookups, own_rows):
             self._expected[table.id] = list(dict.fromkeys([*self._expected.get(table.id, []), *packed]))
@@ -214,6 +223,25 @@ class CodeRunner:
             ranges = await self._execution.sequence_ranges()
             await ranges.take_expected({id: count * row_count for id, count in profile.draws.items()})
 
+    async def _read_own_rows(self, scan: Scan) -> Fetched | None:
+        """Reads and keeps the rows that the statement names by key. Returns None instead if they are large."""
+        self._execution.plan = replace(self._plan, scans=[scan], rounds=[[0]])
+        self._marks.note(self._plan)
+        read = await self._read_plan(0, {})
+        fetched = await self._try_fetch([read])
+        if self._writer is not None:
+            self._writer.session.probes = False  # its later steps may wait for any lock
+        if fetched is None or fetched[0].size > MAX_ANTICIPATED_BYTES:
+            return None
+        self._rows.add(scan.table, fetched[0].packed)
+        self._foreign.add_scans()
+        self._discovery.has_own_rows = True
+        fragments = [fragment for part in read.parts.values() for fragment in part]
+        key_count = sum([len(fragment.locked_keys(read.table.id)) for fragment in fragments])
+        row_count = sum([batch.row_count for batch in fetched[0].batches])
+        self._has_all_own_rows = all(fragment.point for fragment in fragments) and 0 < row_count == key_count
+        return fetched[0]
+
     def _with_draws(
         self, profile: ExecutionProfile, before: ExecutionProfile | None, outcome: GatherResult
     ) -> ExecutionProfile:
@@ -229,7 +257,7 @@ class CodeRunner:
         takes_locks = self._discovery.table_locks or any(
             effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK) for effect in outcome.effects
         )
-        has_other_scans = self._scan_count > int(has_own_scan)
+        has_other_scans = self._scan_count > int(has_own_scan and not self._discovery.has_own_rows)
         if (
             has_other_scans
             or takes_locks
@@ -238,27 +266,10 @@ class CodeRunner:
             return profile
         row_count = outcome.row_count if has_own_scan else 1
         if not row_count:
-            return before or profile
+            return replace(before or profile, needs_only_own_rows=False)
         draws = {id: count // row_count for id, (_, _, count) in (self._bound.outcome.drawn or {}).items()}
-        return replace(profile, draws=draws, is_steady=before is not None and before.draws == draws)
-
-    def _profile_key(self) -> bytes:
-        """Returns the key of the statement's profile, which is the same for statements that differ only in their
-        values.
-
-        Returns b"" if no profile would help.
-        """
-        bound = self._bound
-        gathered = self._gathered
-        writer = self._writer
-        if gathered.unused or self._execution.catalog_ts or self._reads.access.layer.version or bound.is_explained:
-            return b""
-        if writer is not None and (writer.catalog is not None or writer.sequences):
-            return b""
-        triggers = sorted({event.trigger for event in self._discovery.events})
-        parts = [bound.text, self._gateway.catalog.version, self._plan.context, gathered.entries, triggers]
-        parts += [bound.reads_only, self._plan.parameters]
-        return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
+        is_steady = before is not None and before.draws == draws
+        return replace(profile, draws=draws, is_steady=is_steady, needs_only_own_rows=self._has_all_own_rows)
 
     def _adopt(self, plan: GatherPlan) -> None:
         self._execution.plan = self._gathered.plan = plan
@@ -272,20 +283,31 @@ class CodeRunner:
         self._unlocked = dict(self._discovery.unlocked)
         for table, (_, unlocked) in self._unlocked.items():
             rows[table] = unlocked + rows[table]  # the later version of a row counts
-        gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
+        gathered = replace(self._gathered, plan=self._original)
+        additions = additions_of(replace(self._plan, scans=[], rounds=[]), self._original)
         work = replace(self._runs.work, gathered=gathered, rows=rows, seq_states=ranges.starts)
         work.marked_tables = list(self._marks.by_table)
         work.clock_readings = self._clock_readings
         self._discovery.drawn = set(ranges.blocks())
         self._discovery.has_previews = self._preview is not None
         external = EvaluateExternal(work, self._rows.files, self._rows.directory)
-        return EvaluateCode(external, self._is_external, self._discovery, dict(self._expected))
+        return EvaluateCode(external, additions, self._is_external, self._discovery, dict(self._expected))
 
     async def _supply(self, run: CodeResult) -> EvaluateCode | None:
+        run.plan = with_additions(self._original, run.plan)
+        if self._searches_by_key and (run.plan.scans or run.result.needed_tables):
+            await self._abandon_keys()
         await self._follow_run(run)
         needs_another = await self._needs_another(run)
         self._runs.note_files(run.result, is_last=not needs_another)
         return await self._task() if needs_another else None
+
+    async def _abandon_keys(self) -> None:
+        """Restarts a statement that searches by key, because the other searches of its code must take no locks."""
+        with self._execution.inherit_priority():
+            ranges = await self._execution.sequence_ranges()
+            await ranges.give_back_unused([None] * len(self._plan.sequences))
+        raise Restart(Reason.SEARCH_ABANDONED)
 
     async def _follow_run(self, run: CodeResult) -> None:
         """Adopts the plan that the run has extended."""
@@ -792,6 +814,33 @@ class CodeRunner:
             self._is_external = self._has_new_rows = True
             self._discovery.unlocked.pop(table, None)
             await self._reader.read_whole(table, self._rows)
+
+
+def needs_only_own_rows(gateway: Services, access: LockingAccess, bound: BoundStatement) -> bool:
+    """Returns whether this is a write by key whose code is expected to look for no other rows."""
+    gathered = bound.gathered
+    if gathered is None or gathered.plan.own_scan is None:
+        return False
+    profile = gateway.execution_profiles.get(_profile_key(gateway, access, bound, gathered, []))
+    return profile is not None and profile.needs_only_own_rows
+
+
+def _profile_key(
+    gateway: Services, access: ShardAccess, bound: BoundStatement, gathered: GatherStatement, events: list[TriggerEvent]
+) -> bytes:
+    """Returns the key of a statement's profile, which is the same for statements that differ only in their values.
+
+    Returns b"" if no profile would help.
+    """
+    writer = access.writer
+    if gathered.unused or access.layer.version or bound.is_explained:
+        return b""
+    if writer is not None and (writer.catalog is not None or writer.sequences):
+        return b""
+    triggers = sorted({event.trigger for event in events})
+    parts = [bound.text, gateway.catalog.version, gathered.plan.context, gathered.entries, triggers]
+    parts += [bound.reads_only, gathered.plan.parameters]
+    return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
 
 def _without_locks(plan: ReadPlan) -> ReadPlan:

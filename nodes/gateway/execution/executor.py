@@ -44,7 +44,7 @@ from nodes.gateway.execution.access import (
     TxnSnapshotAccess,
     across_splits,
 )
-from nodes.gateway.execution.code import CodeRunner
+from nodes.gateway.execution.code import CodeRunner, needs_only_own_rows
 from nodes.gateway.execution.deferred_triggers import fire_triggers
 from nodes.gateway.execution.effects import (
     add_sequence_effects,
@@ -206,7 +206,7 @@ class StatementRun:
                 on_planned(self.bound_statements)
             executor.recorded = None
             self._outdated_snapshots = 0
-            self._search = search = self._choose_search()
+            self._search = search = self._choose_search(access)
         earlier_effects = access.effects
         results = await searcher.run(search, self.bound_statements)
         if replay is None or executor.recorded is None:
@@ -222,7 +222,7 @@ class StatementRun:
         access.effects = earlier_effects
         raise Restart(Reason.REPLAY_FAILED)
 
-    def _choose_search(self) -> Search:
+    def _choose_search(self, access: LockingAccess) -> Search:
         """Returns how the planned statements find their rows. Raises Restart if they need other plans for that."""
         first = self.statements[0]
         bound_statements = self.bound_statements
@@ -239,6 +239,9 @@ class StatementRun:
                 bound.fragments = {}  # they would lock what they search
                 # The seed is fixed here, so that a run in a new snapshot gets the same random values.
                 gathered.random_seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
+        is_first_try = len(bound_statements) == 1 and not self._abandoned
+        if is_first_try and needs_only_own_rows(self._gateway, access, bound_statements[0]):
+            return Search.BY_KEY
         return search
 
     async def fire_triggers(self, access: LockingAccess, running: Statement | None) -> Result:
@@ -304,6 +307,9 @@ class StatementRun:
             case Reason.ROW_CHANGED | Reason.SEARCH_ABANDONED if search is not None:
                 self._abandoned.append(search)
                 await access.release_statement(self._deadline)
+                if search is Search.BY_KEY and _runs_code(self.bound_statements[0]):
+                    self._search = None
+                    return True  # it keeps its plan, which has the seed of its random values
             case Reason.TOO_LARGE if access.has_ended and isinstance(failure, TooLarge):
                 return False
             case None if isinstance(failure, NotSupported) and stopped_statement(failure.info) is not None:
@@ -380,8 +386,7 @@ class Searcher:
                 # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
                 if first.outcome.drawn and first.gathered is not None and len(bound_statements) == 1:
                     first.gathered.unused = first.outcome.drawn
-                runs_code = first.gathered is not None and first.gathered.plan.runs_code
-                has_several_queries = runs_code or len(bound_statements) > 1 or first.constraints is not None
+                has_several_queries = _runs_code(first) or len(bound_statements) > 1 or first.constraints is not None
                 return self.in_snapshot(partial(self.executor.run, bound_statements), has_several_queries)
             case _:
                 return self._under_locks(bound_statements)
@@ -417,6 +422,10 @@ class Searcher:
         search = SnapshotSearch(self._gateway.reads, self.access, self._user, self._deadline)
         running = search.run(partial(self.executor.searching_in, work), has_several_queries)
         return await self.access.with_verified_errors(running, self._deadline)
+
+
+def _runs_code(bound: BoundStatement) -> bool:
+    return bound.gathered is not None and bound.gathered.plan.runs_code
 
 
 def _lacks_gathered_plan(bound: BoundStatement) -> bool:

@@ -138,7 +138,8 @@ async def search_by_key(
 
     Take `UPDATE … WHERE id IN (1, 2) AND …`, which locks both keys before it sees the rows. If it changes both, it
     is done. If it changes none, it releases its locks. If it changes only one, it raises Restart, so that the next
-    run searches a snapshot, and locks only that row.
+    run searches a snapshot, and locks only that row. A statement with code decides that itself (code.py), because its
+    triggers may rely on a row that it does not change.
     """
     key_count = named_keys(bound)
     access.session.probes = True

@@ -842,7 +842,7 @@ class Evaluation:
         new_rows = [fetched.row for fetched in added]
         loader.refuse_new_names(entries, table, new_rows, loader.named_in(entries, table, gathered))
         loader.refuse_unreadable(self._database.connection, table)
-        if len(removed) == len(added) == 1 and not (self._plan.may_replace_rows or self._plan.runs_code):
+        if len(removed) == len(added) == 1 and not self._may_have_replaced_rows():
             updates = [(removed[0].row, added[0].row)]  # the statement cannot both delete and insert
         else:
             updates = loader.updated_rows(self._database.connection, table, removed, added)
@@ -855,6 +855,9 @@ class Evaluation:
         if not self._database.is_admin:
             permission_checks.refuse_unauthorized(self._database, self._acting_roles(), deltas[table.id])
         return deltas
+
+    def _may_have_replaced_rows(self) -> bool:
+        return self._plan.may_replace_rows or self._plan.runs_code
 
     @_per_plan
     def _acting_roles(self) -> set[int]:

@@ -28,7 +28,14 @@ from nodes.core.engine import Evaluator
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.execution.external import EvaluateExternal
-from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile, immediate_keys
+from nodes.postgres.routines.discovery import (
+    CodeResult,
+    Discovery,
+    ExecutionProfile,
+    additions_of,
+    immediate_keys,
+    with_additions,
+)
 from nodes.postgres.routines.run import CodeRun, ExternalCodeRun
 from nodes.postgres.worker import with_database
 from nodes.sql import sequences
@@ -43,12 +50,14 @@ STEADY_EXECUTIONS = 2  # after so many have found rows late, the next one is exp
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
     """A task that makes one run of a statement with code. Unless it `is_external`, the rows fit in memory, and only the
-    `work` of `task` counts. A first run also gets the `expected_rows` of its lookups, by the id of their table.
+    `work` of `task` counts. That has the statement's original plan, which a worker keeps, and `additions` has what
+    earlier runs have found. A first run also gets the `expected_rows` of its lookups, by the id of their table.
     """
 
     result_type: ClassVar[Any] = CodeResult
 
     task: EvaluateExternal
+    additions: GatherPlan
     is_external: bool
     discovery: Discovery
     expected_rows: dict[int, PackedRows] = {}
@@ -58,7 +67,9 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
 
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
-        work = self.task.work
+        original = self.task.work.gathered.plan
+        gathered = replace(self.task.work.gathered, plan=with_additions(original, self.additions))
+        work = replace(self.task.work, gathered=gathered, plan_id=0)  # the id stands for the original
         discovery = replace(self.discovery, profile=None)
         if (profile := self.discovery.profile) is not None:
             discovery.late_finds = profile.late_finds
@@ -69,12 +80,17 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         row_bytes = sum([len(piece) for packed in work.rows for piece in packed])
         if discovery.first_bytes is None:
             discovery.first_bytes = row_bytes
-        run = ExternalCodeRun(database, self.task) if self.is_external else CodeRun(database, work, may_pipeline=True)
+        run: CodeRun
+        if self.is_external:
+            run = ExternalCodeRun(database, replace(self.task, work=work))
+        else:
+            run = CodeRun(database, work, may_pipeline=True)
         whole_tables = {at for at, names in enumerate(self.task.files) if names}
         expects_more_rows = profile is not None and profile.late_finds >= STEADY_EXECUTIONS and not self.expected_rows
         outcome = run.discover(discovery, self.is_external, whole_tables, expects_more_rows)
         if outcome.profile is not None and row_bytes > discovery.first_bytes:
             outcome.profile = replace(outcome.profile, late_finds=discovery.late_finds + 1)
+        outcome.plan = additions_of(outcome.plan, original)
         return outcome
 
 

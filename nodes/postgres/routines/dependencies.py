@@ -25,7 +25,7 @@ from nodes.postgres.routines import withholding
 from nodes.postgres.routines.discovery import CodeResult, Discovery, immediate_keys
 from nodes.postgres.routines.locking import lock_timeout_ms
 from nodes.postgres.routines.nested_privileges import NestedPrivileges
-from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, Recorder, has_scan
+from nodes.postgres.routines.recorder import NEXTVAL, SETVAL, Recorder, has_one_scan, has_scan
 from nodes.postgres.routines.versions import parse_versions
 from nodes.postgres.session import effects
 from nodes.sql import routines, tree
@@ -108,9 +108,11 @@ class Dependencies:
         refreshed = self._refreshed_views()
         outcome.refreshes = bool(refreshed)
         planner.add_writes([statement for statement, _ in statements], refreshed)
-        readings_before = list(self._recorder.readings_before.values())
-        for (statement, executions), readings in zip(statements, readings_before, strict=False):
-            planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
+        shapes = self._recorder.readings_before
+        readings_before = list(shapes.values())
+        for (statement, executions), (shape, readings) in zip(statements, shapes.items(), strict=False):
+            if not self._finds_only_own_rows(shape):
+                planner.add_scans(statement, None if discovery.reads_whole_tables else executions, readings)
         if stops and not self._may_open_by_keys():
             planner.add_scans(statements[-1][0], None, readings_before[stops[0]])
         has_stopped_at_write = self._pass_stopped_write([statement for statement, _ in statements])
@@ -162,6 +164,11 @@ class Dependencies:
         if self._refusal is not None:
             outcome.result = replace(outcome.result, error=self._refusal.info, effects=[], seq_states=[])
             outcome.notices = []
+
+    def _finds_only_own_rows(self, shape: str) -> bool:
+        """Returns whether this is the plan of the client's statement, and the gateway has read its only scan."""
+        is_read = self._discovery.has_own_rows and not self._planner.closed
+        return is_read and shape == self._recorder.own_shape and has_one_scan(shape)
 
     @contextmanager
     def _deferring_refusals(self) -> Iterator[None]:

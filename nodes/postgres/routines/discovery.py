@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines import withholding
@@ -14,7 +15,7 @@ from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.nested import Lookup, is_read_whole
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TriggerEvent
 from nodes.sql.schema import SequenceState
 
 
@@ -27,6 +28,7 @@ class ExecutionProfile(msgspec.Struct, array_like=True, frozen=True):
     exact_keys: set[str]  # see `Discovery`
     draws: dict[int, int] = {}  # by sequence id, the values drawn per row of the statement; empty if code reads rows
     is_steady: bool = False  # the execution before had the same `draws`
+    needs_only_own_rows: bool = False  # it has found all keys of `GatherPlan.own_scan`, and made no other scan
     late_finds: int = 0  # how many executions in a row have found rows after their first run
     lookups: list[ExpectedLookup] = []
 
@@ -41,6 +43,7 @@ class Discovery(msgspec.Struct, array_like=True):
     may_write: bool
     failures: list[ReplayFailure]  # of the statement's earlier replays
     log_directory: str = ""  # for the files of its `Recording`
+    has_own_rows: bool = False  # the gateway has read `GatherPlan.own_scan`
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     unlocked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
@@ -92,9 +95,10 @@ class Discovery(msgspec.Struct, array_like=True):
 class CodeResult(msgspec.Struct, array_like=True):
     """Holds the outcome of one run, and what the next one needs.
 
-    `result` is that of the evaluation. `plan` and `entries` are extended by what the run has used. The run
-    `is_complete` if it has found out nothing that it should have known from its start (`_assumptions`). It counts if it
-    is complete, and if neither the scans of `plan` nor its dependent reads find new rows.
+    `result` is that of the evaluation. `plan` and `entries` are extended by what the run has used, and only the
+    `additions_of` that plan travel. The run `is_complete` if it has found out nothing that it should have known from
+    its start (`_assumptions`). It counts if it is complete, and if neither the scans of `plan` nor its dependent reads
+    find new rows.
 
     `chosen` has the reads that lock the rows which SKIP LOCKED has chosen. The statement `writes` if the run has tried
     to. It `writes_at_once` if already its first use of a table writes, so that no missing row can have caused that.
@@ -132,6 +136,31 @@ class CodeResult(msgspec.Struct, array_like=True):
     # looked for may be secrets which the real run would never use.
     may_have_secret_keys: bool = False
     withholding_keys: set[str] = set()  # the foreign keys whose error might have ended it, had PostgreSQL checked them
+
+
+def additions_of(plan: GatherPlan, original: GatherPlan) -> GatherPlan:
+    """Returns a plan without a text that has only what runs have added to the statement's `original` plan."""
+    return _with_findings(GatherPlan("", []), plan.tables[len(original.tables) :], plan)
+
+
+def with_additions(original: GatherPlan, additions: GatherPlan) -> GatherPlan:
+    """Undoes `additions_of`."""
+    return _with_findings(original, original.tables + additions.tables, additions)
+
+
+def _with_findings(plan: GatherPlan, tables: list[IndexedTable], found: GatherPlan) -> GatherPlan:
+    return replace(
+        plan,
+        tables=tables,
+        scans=found.scans,
+        rounds=found.rounds,
+        written=found.written,
+        references=found.references,
+        shown_keys=found.shown_keys,
+        sequences=found.sequences,
+        sets_sequences=found.sets_sequences,
+        volatile_reads=found.volatile_reads,
+    )
 
 
 def immediate_keys(plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:

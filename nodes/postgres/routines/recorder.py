@@ -47,6 +47,7 @@ _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
 _INSERT = "{QUERY :commandType 3 "
+_DELETE = re.compile(r" :operation [45] ")  # or MERGE
 _FUNCTION = re.compile(r" :funcid (\d+) ")
 
 # These are PostgreSQL's ids of the functions.
@@ -57,6 +58,10 @@ SETVAL = {"1576", "1765"}
 def functions_in(tree: str) -> set[str]:
     """Returns the ids of the functions that a printed tree calls. An identity column counts as a call of nextval."""
     return {*_FUNCTION.findall(tree), *(NEXTVAL if "{NEXTVALUEEXPR " in tree else ())}
+
+
+def has_one_scan(plan: str) -> bool:
+    return len(_SCAN.findall(plan)) == 1
 
 
 def has_scan(plan: str) -> bool:
@@ -73,7 +78,7 @@ class Recorder(Sandbox):
     - `functions` has the ids of the functions that were called.
     - `physical` has the queries with system columns or TABLESAMPLE.
     - `inserts` has the parse trees with an INSERT, if the run `keeps_inserts`.
-    - `query` is the parse tree of the client's own statement.
+    - `query` is the parse tree of the client's own statement, and `own_shape` the shape of its plan.
     - `refreshed` maps the ids of the tables that triggers have refreshed or truncated to these statements.
     - `altered` has the ids of the sequences that DDL has changed.
     - `refilled` has those of the tables whose rows an ALTER may give other values each time, as in a new serial
@@ -91,6 +96,7 @@ class Recorder(Sandbox):
         self.readings_before_writes: int | None = None  # the same for the first version
         self.is_last_plan_new = False
         self.query = ""
+        self.own_shape = ""
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
         # The role and the number that a probe has reported for the plan that will follow. The key is the length of the
@@ -121,6 +127,10 @@ class Recorder(Sandbox):
     def is_bulk(self) -> bool:
         """Returns whether the run has written so many rows, or run so many statements, that reports are costly."""
         return self.versions is None or max(len(self.versions), self._plan_count) > BULK_REPORTS
+
+    @property
+    def may_have_deleted(self) -> bool:
+        return bool(self.refreshed) or any(map(_DELETE.search, self.plans))
 
     @property
     def repeats_scans(self) -> bool:
@@ -158,6 +168,10 @@ class Recorder(Sandbox):
             return
         shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
         self.is_last_plan_new = shape not in self.plans
+        if not stack and self.is_last_plan_new:
+            self.own_shape = shape
+        elif shape == self.own_shape:
+            self.own_shape = ""  # it now also stands for a nested statement
         self._bytes += len(shape) if self.is_last_plan_new else 0
         role, planning = self._planning.pop(len(stack), ("", 0))
         self.planners.setdefault(shape, set()).add(role)

@@ -16,7 +16,7 @@ from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json, json_text
 from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import Result, missing_function, texts
-from nodes.postgres.client.prepared import Command, commands_of
+from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.sandbox import Sandbox, relations_in
 from nodes.postgres.execution.evaluation import Evaluation, GatherResult
 from nodes.postgres.execution.external import ExternalEvaluation
@@ -49,13 +49,12 @@ MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 # These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
-_DISCARD_PLANS = Command("DISCARD PLANS")
 
 
 class CodeRun(Evaluation):
     """An evaluation that lets code use tables, and records what it does."""
 
-    _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
+    _locked_ids: list[str] | None = None  # the further sequences that it has used; None until the statement has run
 
     def discover(self, discovery: Discovery, is_external: bool, whole: set[int], expects_more_rows: bool) -> CodeResult:
         """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
@@ -201,6 +200,11 @@ class CodeRun(Evaluation):
             script.append(f"CALL txstore_queue_events({id_array(list({id for id, _, _, _ in events}))}, {encoded})")
         if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
             script.append(f"CALL txstore_make_immediate({id_array(immediate)})")
+        if self._settings["plan_cache_mode"] == "auto" and self._plan.references:
+            keyed = {at for reference in self._plan.references for at in (reference.child, reference.parent)}
+            ids = [self._ids[self._plan.tables[at].table.name] for at in keyed]
+            script.append(f"CALL txstore_forget_key_plans({id_array(ids)})")
+            self._database.vacuum.count_dead_entries(len(ids))
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
             script.append(f"CALL txstore_probe({id_array(probed)}, {discovery.lock_errors is not None})")
             self._database.vacuum.count_dead_entries(len(probed))
@@ -266,10 +270,10 @@ class CodeRun(Evaluation):
             self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write, discovery.failures)
+        # PostgreSQL does not report a plan that it has cached, such as one of a routine that loading has run.
+        if connection.planned_routines:
+            self._aside(script_of(self._forget_plans_commands()))
         self._run_own(self._begin_commands())
-        # PostgreSQL does not report a plan that it has cached, be it of a routine or of a foreign key.
-        if connection.planned_routines or self._settings["plan_cache_mode"] == "auto":
-            connection.fetch([_DISCARD_PLANS])
         connection.sandbox = self._recorder
         started_at = time.monotonic()
         has_failed = True
@@ -365,21 +369,22 @@ class CodeRun(Evaluation):
         connection = self._database.connection
         commands = [Command("ROLLBACK TO code")] if has_failed else []
         commands.append(_set_local(dict.fromkeys(reversed(self._settings))))
-        if self._enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
-            commands.append(_DISCARD_PLANS)
         commands += commands_of(leave_sql(self._database, self._plan.times))
+        if self._enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
+            commands += self._forget_plans_commands()
         if self._guard.closed_ids:
             commands.append(Command(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})", scope=None))
-        commands.append(Command("CALL txstore_used_sequences(NULL)"))
+        if self._may_have_used_other_sequences():
+            commands.append(Command("CALL txstore_used_sequences(NULL)"))
         try:
             if self._enter is not None and not has_failed:
                 connection.send_ahead([*commands, *self._read_back_queries()])
-            (used,) = self._run_own(commands)
+            used = self._run_own(commands)
         except StoreError:  # the run may have left anything
             connection.close()
             raise
         self._has_left = True
-        self._locked_ids = texts(used)[0][0].split()
+        self._locked_ids = texts(used[0])[0][0].split() if used else []
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
         touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
@@ -391,6 +396,17 @@ class CodeRun(Evaluation):
                 self._outcome.chosen.append(self._locking_read(scan, chosen))
             if candidates:
                 self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
+
+    def _forget_plans_commands(self) -> list[Command]:
+        """Returns the commands that make the session forget the plans within the routines that it has run."""
+        names = sorted(self._database.connection.planned_routines)
+        self._database.vacuum.count_dead_entries(len(names))
+        return [Command("CALL pg_catalog.txstore_forget_plans($1)", (json_text(names),))] if names else []
+
+    def _may_have_used_other_sequences(self) -> bool:
+        """Returns False if the code can only have drawn from those sequences of which its plan expects that."""
+        drawn = {sequence.id for sequence, count in self._plan.sequences if count}
+        return self._reach.sequence_ids is None or not self._reach.sequence_ids <= drawn
 
     def _cannot_count(self) -> bool:
         """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if
@@ -429,6 +445,9 @@ class CodeRun(Evaluation):
         refuse_unauthorized_refresh(self._database, self._acting_roles(), deltas[stored.table.id])
         return deltas
 
+    def _may_have_replaced_rows(self) -> bool:
+        return self._recorder.may_have_deleted
+
     def _acting_roles(self) -> set[int]:
         database = self._database
         ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
@@ -442,7 +461,8 @@ class CodeRun(Evaluation):
         """Runs our own query under the server's settings while the client's are in force, and returns its rows."""
         database = self._database
         times = self._plan.times
-        return database.connection.rows(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
+        results = database.connection.run(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
+        return texts(results[-1]) if results else []
 
     def _captured_events(self, ids: list[str], names: ObjectNames) -> list[TriggerEvent]:
         """Returns the pending events of the deferred triggers with these ids, so that a later task can fire them."""

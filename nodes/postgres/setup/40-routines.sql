@@ -174,6 +174,12 @@ CREATE PROCEDURE pg_catalog.txstore_make_immediate(ids oid[]) SECURITY DEFINER L
     UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
 END $$;
 
+-- Makes the session forget its plans for the foreign keys of these tables, so that it reports them again.
+CREATE PROCEDURE pg_catalog.txstore_forget_key_plans(tables oid[]) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(tables);
+END $$;
+
 -- Reports the pending events of these deferred triggers, instead of running their functions.
 CREATE PROCEDURE pg_catalog.txstore_capture_events(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
