@@ -8,7 +8,7 @@ keeps open over several calls (docs/architecture/overview.md#the-life-of-a-write
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -45,6 +45,7 @@ from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.gateway.remote_requests import answer
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Canceller, Deadlines, Task
 from nodes.gateway.temporary import TemporarySweeper
@@ -153,20 +154,27 @@ class Gateway(Services):
             task = Task(copy_out(self, request, user), on_end)
             return partial(task.cancel, TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"))
         try:
-            one_shot = OneShotRequest(self, request, user, priority, on_started if single_attempt else None)
+            one_shot = OneShotRequest(self, request, user)
         except Exception as error:
             # The request is malformed. Its idempotency key need not be looked up, because an earlier copy of the
             # request would have failed here, too.
             on_end(error if isinstance(error, StoreError) else internal_error(error))
             return lambda: None
-        self.start(one_shot, on_end)
+        one_shot.priority = priority
+        one_shot.on_started = on_started if single_attempt else None
+        self.start(one_shot, answer(self, one_shot), on_end)
         return partial(self.abandon, one_shot)
 
-    def start(self, one_shot: OneShotRequest, on_end: Callable[[Reply | StoreError], None]) -> None:
-        """Runs a request that the caller has created, and calls `on_end` once, unless it is abandoned."""
+    def start(
+        self,
+        one_shot: OneShotRequest,
+        running: Coroutine[Any, Any, Reply],
+        on_end: Callable[[Reply | StoreError], None],
+    ) -> None:
+        """Starts the coroutine that runs a request, and calls `on_end` once, unless the request is abandoned."""
         self._in_flight[one_shot.user] += 1
         self.requests[one_shot] = on_end
-        one_shot.task = Task(one_shot.run(), partial(self._respond, one_shot))
+        one_shot.task = Task(running, partial(self._respond, one_shot))
 
     def admit(self, statements: list[Statement], timeout_ms: int, user: int | None = None) -> None:
         """Raises a StoreError if a call is malformed or too large, or the user or the node is at its limit.

@@ -188,8 +188,15 @@ class InteractiveTxn:
         attempt = self._registry.attempts.running.get(self.txn)
         return self.session.state != SessionState.DONE if attempt is None else attempt.may_be_withdrawn
 
-    def run(self, statements: list[Statement], timeout_ms: int, held_locks: list[str], callback: Respond) -> None:
-        """Runs the statements atomically, and answers with their results."""
+    def run(
+        self,
+        statements: list[Statement],
+        timeout_ms: int,
+        held_locks: list[str],
+        callback: Respond,
+        known: BoundStatement | None = None,
+    ) -> None:
+        """Runs the statements atomically, and answers with their results. `known` is as in `OneShotRequest.run`."""
         if not self._begin_call(held_locks, callback):
             return
         try:
@@ -208,7 +215,7 @@ class InteractiveTxn:
             statement.statement_us = statement.statement_us or begun_us // 1000 * 1000
             if not statement.is_internal:
                 self._context = statement.context
-        running = self._run(statements, begun_us, deadline_after(self._host.now, timeout_ms))
+        running = self._run(statements, known, begun_us, deadline_after(self._host.now, timeout_ms))
         self._task = Task(running, partial(self._on_executed, begun_us))
 
     def report_wait(self, held_locks: list[str], wait: NamedLockWait | None) -> bool:
@@ -283,14 +290,19 @@ class InteractiveTxn:
         self.record.add_plans([query])
         self.record.waterfall.add_read_beside(query.text, begun_us, self._host.env.clock_us())
 
-    async def _run(self, statements: list[Statement], begun_us: int, deadline: int) -> Results:
+    async def _run(
+        self, statements: list[Statement], known: BoundStatement | None, begun_us: int, deadline: int
+    ) -> Results:
         """Plans and runs the statements of one call. Under REPEATABLE READ, they get the transaction's snapshot."""
         gateway = self._registry.gateway
         access = self._access
         if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
-        bound_statements = await gateway.statements.plan(
+        adopted = None
+        if known is not None and reads_latest and access.catalog is None:
+            adopted = gateway.statements.adopt(known, statements, self.user)
+        bound_statements = adopted or await gateway.statements.plan(
             statements, self._now_us, self.user, deadline, 0, access.catalog, reads_latest
         )
         self.record.waterfall.on_planned(text_of(bound_statements), self._host.env.clock_us() - begun_us)

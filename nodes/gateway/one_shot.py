@@ -1,5 +1,8 @@
 """Runs a one-shot request from its arrival to its reply. Start reading at `run`.
 
+It has two callers: an SQL session (sessions/store/requests.py), and a message of any other client (remote_requests.py).
+Each admits the request, awaits `run`, and gets the reply from `reply_to`, or after a failure from `earlier_reply`.
+
 A *one-shot* request brings all statements of its transaction at once, so it owns that transaction's retries. Its
 `StatementRun` plans them, and reads one snapshot if that suffices (executor.py). Otherwise the request makes
 *attempts*, each of which tries to commit under an id of its own, in one of two ways:
@@ -20,18 +23,15 @@ See docs/architecture/overview.md#the-life-of-a-write.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
-
-from msgspec.structs import replace as replace_fields
 
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
-from nodes.gateway.copy_requests import with_insert
-from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
-from nodes.gateway.dispatch.retries import pause_after, settle
+from nodes.gateway.dispatch.idempotency import idempotency_key_of
+from nodes.gateway.dispatch.retries import settle
 from nodes.gateway.execution import before_commit
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.ddl.online import OnlineChange
@@ -45,7 +45,6 @@ from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl, replay
 from nodes.gateway.failures.errors import GatewayCause, StalePlan, is_fenced
-from nodes.gateway.failures.restarts import in_pages
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, Task, deadline_after
 from nodes.messages import CHANGED_NOTHING
@@ -58,7 +57,6 @@ from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import TableDef
 from txstore.errors import (
-    BadRequest,
     NotSupported,
     OutcomeUnknown,
     StoreError,
@@ -68,7 +66,6 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.requests import (
-    MAX_STALENESS_MS,
     SPOOLED,
     PageRequest,
     Reply,
@@ -85,6 +82,7 @@ IDEMPOTENT_TIME_SHARE = 0.8
 PRIORITY_WAIT_TICKS = 10  # an error waits this long at most for the priority that it carries
 NEEDS_STEPS = "the statement needs more than one round, so it runs again in steps; nothing happened"
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
+Outcome = Results | Reply | KeyRecord  # of a read, of a commit, or of an earlier request with the same idempotency key
 
 
 class OneShotRequest:
@@ -93,17 +91,17 @@ class OneShotRequest:
     `priority` is that of the client's earlier try, or b"". Only a single-attempt request, whose client does the
     retrying, has `on_started`. That sends the attempt's id to the client, or raises a StoreError.
 
-    A request that `is_local` comes from an SQL session of this node, whose client knows nothing of attempts. So it also
-    waits for transient errors to pass, and fences an attempt whose outcome is unknown.
+    A request that `is_local` comes from an SQL session of this node, whose client knows nothing of attempts. So it
+    fences an attempt whose outcome is unknown.
     """
 
-    def __init__(
-        self, gateway: Services, request: Request, user: int, priority: bytes, on_started: Callable[[str], None] | None
-    ) -> None:
+    def __init__(self, gateway: Services, request: Request, user: int) -> None:
         self.request = request
         self.user = user
         self.id = ""  # the id of the newest attempt
         self.is_local = False
+        self.priority = b""
+        self.on_started: Callable[[str], None] | None = None
         self.begun_us = gateway.host.env.clock_us()
         self.comment = ""  # of an SQL client, for the trace
         self.loops: LoopFinder | None = None  # of its SQL session
@@ -116,12 +114,10 @@ class OneShotRequest:
         self._idempotency_key = idempotency_key_of(request, user)
         self._gateway = gateway
         self._host = gateway.host
-        self._deadline = deadline_after(self._host.now, request.timeout_ms)
-        self.snapshot = RequestSnapshot(gateway, request, user, self._deadline)
+        self.deadline = deadline_after(self._host.now, request.timeout_ms)
+        self.snapshot = RequestSnapshot(gateway, request, user, self.deadline)
         self._run: StatementRun | None = None  # once it is admitted
         self._fetches_spooled = False
-        self._priority = priority
-        self._on_started = on_started
         self._txn = b""
         self._record: AttemptRecord | None = None
         self._checking: Task | None = None  # merges and checks the rows once all shards have voted
@@ -169,38 +165,45 @@ class OneShotRequest:
         internal = b"" if self.online_change is None else self.online_change.internal_txn
         return [txn for txn in (self._txn, read, internal) if txn]
 
-    async def run(self) -> Reply:
-        """Returns the reply, or raises the error for the client."""
-        try:
-            reply = await self._with_retries()
-        except StoreError as error:
-            failure = read_only_error() if self.snapshot.read_only and DENIED_WRITE in error.info.detail else error
-        else:
-            return reply if isinstance(reply, Reply) else self._replay(reply)
-        if self._idempotency_key is not None:
-            return self._replay(await self._find_earlier(self._idempotency_key, failure))
-        raise failure
+    def run(self, statements: list[Statement], known: BoundStatement | None = None) -> Awaitable[Outcome]:
+        """Runs the request's completed statements until they have read a snapshot, or have committed.
 
-    async def _with_retries(self) -> Reply | KeyRecord:
-        """Admits and runs the statements. A local request begins anew after a transient error.
-
-        Returns the record of the idempotency key if an earlier request has that key.
+        `known` is the plan of the only one, if its session has recognized the text (known_statements.py).
         """
-        pauses = 0
-        while True:
-            try:
-                self._gateway.admit(self.request.statements, self.request.timeout_ms, self.user)
-                if (page := self.request.statements[0].page) is not None and page.after.startswith(SPOOLED):
-                    return await self._fetch_spooled(page)
-                self._run = run = await self._new_run()
-                outcome = await run.run_alone(self.snapshot, partial(self._write, run))
-                return outcome if isinstance(outcome, (Reply, KeyRecord)) else self._reply_to_read(outcome)
-            except StoreError as error:
-                failure = error
-            if not self.is_local or self._cancelled is not None:
-                raise failure
-            await pause_after(self._host, failure, pauses, self._deadline)
-            pauses += 1
+        gateway = self._gateway
+        planned = None
+        if known is not None and self.snapshot.reads_latest:
+            planned = gateway.statements.adopt(known, statements, self.user)
+        self._run = run = StatementRun(gateway, statements, self.user, self.deadline, planned)
+        return run.run_alone(self.snapshot, partial(self._write, run))
+
+    def reply_to(self, outcome: Outcome) -> Reply:
+        """Returns the reply after `run`. Raises a StoreError if the key is fenced, or belongs to another request."""
+        if isinstance(outcome, Reply):
+            return outcome
+        return self._replay(outcome) if isinstance(outcome, KeyRecord) else self._reply_to_read(outcome)
+
+    async def earlier_reply(self, failure: StoreError) -> Reply:
+        """Returns the reply to an earlier request under the same idempotency key, after this one has failed.
+
+        Raises `failure` if there is none, or if this request's own outcome is open.
+        """
+        if self.snapshot.read_only and DENIED_WRITE in failure.info.detail:
+            failure = read_only_error()
+        if (key := self._idempotency_key) is None:
+            raise failure
+        if failure.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
+            failure.info.transaction = key.text
+            raise failure
+        response: Future[KeyStatusResponse] = Future()
+        self._gateway.rpc.lookup_key(
+            key.text, key.key, fence=False, since=0, deadline=self.deadline, callback=response.resolve
+        )
+        status = await response
+        if status.record is None:
+            failure.info.detail = {**failure.info.detail, "known_since": status.known_since}
+            raise failure
+        return self._replay(status.record)
 
     def cancel(self, error: StoreError, is_awaited: bool) -> None:
         """Stops the request's work on all nodes.
@@ -214,47 +217,26 @@ class OneShotRequest:
         if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
             attempt.cancel(is_awaited)
 
-    async def _new_run(self) -> StatementRun:
-        """Validates the request's options, and returns the run of its completed statements."""
-        request = self.request
-        gateway = self._gateway
-        if not 0 <= request.max_staleness_ms <= MAX_STALENESS_MS:
-            raise BadRequest(f"max_staleness_ms must lie between 1 and {MAX_STALENESS_MS}, or be left out")
-        if request.session_token < 0:
-            raise BadRequest("session_token must come from a reply")
-        if request.session_token > gateway.attempts.newest_ts:
-            await gateway.attempts.fetch_timestamp(self._deadline)
-        if self.snapshot.as_of is not None:
-            await self.snapshot.fix_time(self.snapshot.as_of)
-        if request.load_ts:
-            if not 0 < request.load_ts < 1 << 63:
-                raise BadRequest("load_ts is not a timestamp; nothing happened")
-            gateway.snapshots.refuse_cancelled(self.user, request.load_ts)
-        statements = request.statements
-        if statements[0].is_copy:
-            statements = await with_insert(gateway, statements, self.user, self._deadline)
-            self.request = replace_fields(request, statements=statements)
-        if self._priority and self._priority in gateway.large_writes:
-            statements = in_pages(statements)
-        return StatementRun(gateway, statements, self.user, self._deadline)
-
     async def _leave_pages_to_client(self) -> StoreError:
         """Returns the retryable error of a single attempt that was too large for the shards.
 
-        The client's retry keeps its priority, by which `_new_run` knows that it must run in pages.
+        The client's retry keeps its priority, by which remote_requests.py knows that it must run in pages.
         """
-        await self._assign_priority(self._deadline)
-        self._gateway.large_writes.append(self._priority)
-        return TransactionAborted(
-            NEEDS_STEPS, retryable=True, transaction=self.id, detail={"age": self._priority.hex()}
-        )
+        await self._assign_priority(self.deadline)
+        self._gateway.large_writes.append(self.priority)
+        return TransactionAborted(NEEDS_STEPS, retryable=True, transaction=self.id, detail={"age": self.priority.hex()})
 
     # -- reading
 
-    async def _fetch_spooled(self, page: PageRequest) -> Reply:
+    def spooled_page(self) -> PageRequest | None:
+        """Returns the page that the request asks for, if that needs `fetch_spooled` in place of `run`."""
+        page = self.request.statements[0].page
+        return page if page is not None and page.after.startswith(SPOOLED) else None
+
+    async def fetch_spooled(self, page: PageRequest) -> Reply:
         """Answers with the next page of an earlier result, which some node keeps in temporary files."""
         self._fetches_spooled = True
-        result: Results = await self._gateway.spool.fetch(page, self.user, self._deadline)
+        result: Results = await self._gateway.spool.fetch(page, self.user, self.deadline)
         ts = self.snapshot_ts
         if ts:  # the client may go on with its snapshot afterwards
             self._gateway.snapshots.hold(ts)
@@ -271,7 +253,7 @@ class OneShotRequest:
             rows = sum([bound.outcome.row_count for bound in self.bound_statements])
             gateway.snapshots.on_read(self.user, ts, self.request.statements[0], rows, access.bytes_read)
         else:  # the snapshot has no timestamp if no shard was read
-            ts = access.ts or max(gateway.attempts.newest_ts, self.request.session_token)
+            ts = access.ts or gateway.attempts.newest_ts
         return Reply(
             "", TxnState.COMMITTED, commit_ts=0, attempts=0, shards=sorted(access.shards), results=results, ts=ts
         )
@@ -292,15 +274,15 @@ class OneShotRequest:
                 return await self._reply(outcome)
             if isinstance(outcome, KeyConflict):
                 return outcome.key_record
-            if self._needs_steps(outcome) and self._on_started is None:  # otherwise the client makes the next attempt
+            if self._needs_steps(outcome) and self.on_started is None:  # otherwise the client makes the next attempt
                 continue
             if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
                 break
             if outcome.refusal.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
                 raise StalePlan(outcome.refusal.version)
-            await self._assign_priority(self._deadline)
+            await self._assign_priority(self.deadline)
         error = await self._error(outcome)
-        if self._on_started is not None and run.may_use_pages(error):
+        if self.on_started is not None and run.may_use_pages(error):
             raise await self._leave_pages_to_client()
         # An idempotency key lets the client repeat the request instead.
         if self.is_local and error.info.outcome == TxnOutcome.UNKNOWN and not request.key:
@@ -317,10 +299,10 @@ class OneShotRequest:
         if self._host.disk_outage is not None:
             raise StoreError.of(self._host.disk_outage)
         # A retry already has a priority, from this gateway or from its client, and gives an inline plan its steps.
-        may_be_inline = not self._priority and not self.request.key
+        may_be_inline = not self.priority and not self.request.key
         if self.request.conditions:
             return None
-        return await single_round(self._gateway, first, bound_statements, may_be_inline, self._deadline)
+        return await single_round(self._gateway, first, bound_statements, may_be_inline, self.deadline)
 
     async def _run_in_steps(self, run: StatementRun, access: LockingAccess) -> None:
         """Is the body of an attempt in steps: it runs the statements and the checks, and keeps the results."""
@@ -332,12 +314,12 @@ class OneShotRequest:
         now_us = run.now_us
         is_ddl = self.bound_statements[0].kind == PlanKind.DDL
         if is_ddl:
-            results = await self._begin_ddl(access).run(statements, now_us, self._deadline, is_whole_txn=True)
+            results = await self._begin_ddl(access).run(statements, now_us, self.deadline, is_whole_txn=True)
         else:
             on_planned = partial(self._on_planned, run, access.session.txn)
             replay_ddl = partial(replay, partial(self._begin_ddl, access))
             # The attempt has a run of its own, because this task may still go on after the next attempt has begun.
-            steps = StatementRun(self._gateway, statements, self.user, self._deadline, run.bound_statements)
+            steps = StatementRun(self._gateway, statements, self.user, self.deadline, run.bound_statements)
             results = await steps.run(access, now_us, on_planned, replay_ddl)
         await self._before_commit(access, now_us, None if is_ddl else statements[0])
         if access.notices or access.fired_effects:
@@ -355,7 +337,7 @@ class OneShotRequest:
         """Runs the deferred checks and the request's conditions, and the last steps of its schema changes."""
         conditions = self.request.conditions
         try:
-            await before_commit.check(self._gateway, access, self.user, self._deadline, conditions, now_us, last)
+            await before_commit.check(self._gateway, access, self.user, self.deadline, conditions, now_us, last)
         except NotSupported as error:
             # If a deferred trigger needs an advisory lock, the whole request comes again. The lock's key may be a new
             # id, so the next run gets the same values from its sequences.
@@ -364,7 +346,7 @@ class OneShotRequest:
                 stopped.drawn = self.bound_statements[0].outcome.drawn
             raise
         if self.ddl is not None:
-            await self.ddl.before_commit(self._deadline)
+            await self.ddl.before_commit(self.deadline)
 
     def _needs_steps(self, outcome: AttemptOutcome) -> bool:
         """Returns whether a single round has failed for a reason that steps may overcome."""
@@ -390,11 +372,11 @@ class OneShotRequest:
         attempts = gateway.attempts
         host = self._host
         if not attempts.has_recent_timestamp():  # for the id
-            await attempts.fetch_timestamp(self._deadline)
+            await attempts.fetch_timestamp(self.deadline)
         # A single shard is its own commit group, unless the gateway must see its vote first or there is a key.
         shards = [] if single is None else list(single.parts)
         commit_group = attempts.choose_coordinator() if single is None or single.needs_votes else shards[0]
-        deadline = self._deadline
+        deadline = self.deadline
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
@@ -408,7 +390,7 @@ class OneShotRequest:
             wait_ms = single.lock_timeout_ms(self.request.statements[0].lock_timeout_ms)
             attempt = Attempt(
                 txn,
-                self._priority,
+                self.priority,
                 single.parts,
                 deadline,
                 host,
@@ -419,18 +401,18 @@ class OneShotRequest:
             attempt.orders_errors = single.orders_errors
             attempts.begin(attempt)
             outcome = await ended
-            self._priority = attempts.running.pop(txn).priority
+            self.priority = attempts.running.pop(txn).priority
             if not self._needs_steps(outcome):
                 single.record(gateway.statistics)
         else:
             body = partial(self._run_in_steps, run)
             try:
                 outcome = await attempt_in_steps(
-                    gateway, txn, self._priority, commit_group, record, deadline, body, self._on_votes
+                    gateway, txn, self.priority, commit_group, record, deadline, body, self._on_votes
                 )
             finally:
                 if self.locking is not None:  # a retry keeps the priority that the first step has got
-                    self._priority = min(self._priority, self.locking.session.priority)
+                    self.priority = min(self.priority, self.locking.session.priority)
         del gateway.statistics.current[txn]
         is_committed = isinstance(outcome, Committed)
         if self._checking is not None and not is_committed:
@@ -443,7 +425,7 @@ class OneShotRequest:
             if self.ddl.online is not None:
                 self.ddl.online.on_ended(is_committed)
             if is_committed:
-                await wait_for_catalog(gateway, self._deadline)
+                await wait_for_catalog(gateway, self.deadline)
         return outcome
 
     def is_on_system_table(self) -> bool:
@@ -465,9 +447,9 @@ class OneShotRequest:
         self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user, anchor)
         self.id = ids.to_text(txn)
         self._results = None
-        self._priority = self._priority or priorities.provisional_priority(txn)
-        if self._on_started is not None:
-            self._on_started(self.id)
+        self.priority = self.priority or priorities.provisional_priority(txn)
+        if self.on_started is not None:
+            self.on_started(self.id)
         if self.on_attempt is not None:
             self.on_attempt(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
@@ -513,7 +495,7 @@ class OneShotRequest:
         """Returns the results of the newest attempt. Those of a single round come from the `rows` of its shards."""
         if self._results is None:
             assert self._round is not None, "steps keep their results"
-            self._results = await self._round.results(self._gateway, rows, self.user, self._deadline)
+            self._results = await self._round.results(self._gateway, rows, self.user, self.deadline)
         return self._results
 
     def _record_outcome(self, record: AttemptRecord, outcome: AttemptOutcome) -> None:
@@ -553,7 +535,7 @@ class OneShotRequest:
             RefusalCause.TXN_TOO_OLD,
             RefusalCause.ENDED,
         )
-        return is_transient and not is_fenced(refusal) and self._on_started is None and self._host.now < self._deadline
+        return is_transient and not is_fenced(refusal) and self.on_started is None and self._host.now < self.deadline
 
     async def _assign_priority(self, deadline: int) -> None:
         """Replaces the request's provisional priority with a final one, from the oracle's time, unless it has that.
@@ -561,16 +543,16 @@ class OneShotRequest:
         A provisional priority loses to every final one. So without this, a retry would lose even to transactions that
         began after it.
         """
-        if not priorities.has_timestamp(self._priority):
+        if not priorities.has_timestamp(self.priority):
             await self._gateway.attempts.fetch_timestamp(deadline)
-            self._priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self._txn)
+            self.priority = priorities.timestamp_priority(self._gateway.attempts.newest_ts, self._txn)
 
     # -- answering
 
     async def _reply(self, outcome: Committed) -> Reply:
         """Returns the reply to a commit. It merges the shards' rows, unless `_check` has done that."""
         assert self._record is not None, "a commit has its attempt"
-        ts = max(self._gateway.attempts.session_token(outcome), self.request.session_token)  # it never goes back
+        ts = self._gateway.attempts.session_token(outcome)
         reply = Reply(
             self.id,
             TxnState.COMMITTED,
@@ -584,10 +566,6 @@ class OneShotRequest:
             reply.results = await self._results_of(outcome.rows)
         except StoreError:
             reply.results_lost = True  # the commit stands, whatever is wrong with its results
-        if load_ts := self.request.load_ts:
-            self._gateway.snapshots.on_batch(
-                self.user, load_ts, self.request.statements[0], self.bound_statements[0].outcome.row_count
-            )
         return reply
 
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
@@ -601,29 +579,11 @@ class OneShotRequest:
         error.info.transaction = error.info.transaction or self.id
         if error.info.retryable and error.info.outcome == TxnOutcome.DID_NOT_HAPPEN:
             try:
-                await self._assign_priority(min(self._deadline, self._host.now + PRIORITY_WAIT_TICKS))
+                await self._assign_priority(min(self.deadline, self._host.now + PRIORITY_WAIT_TICKS))
             except Unavailable:
                 return error
-            error.info.detail = {**error.info.detail, "age": self._priority.hex()}
+            error.info.detail = {**error.info.detail, "age": self.priority.hex()}
         return error
-
-    async def _find_earlier(self, key: IdempotencyKey, failure: StoreError) -> KeyRecord:
-        """Returns the record of an earlier request under the same key, after this one has failed.
-
-        Raises `failure` if there is none, or if this request's own outcome is open.
-        """
-        if failure.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
-            failure.info.transaction = key.text
-            raise failure
-        response: Future[KeyStatusResponse] = Future()
-        self._gateway.rpc.lookup_key(
-            key.text, key.key, fence=False, since=0, deadline=self._deadline, callback=response.resolve
-        )
-        status = await response
-        if status.record is None:
-            failure.info.detail = {**failure.info.detail, "known_since": status.known_since}
-            raise failure
-        return status.record
 
     def _replay(self, record: KeyRecord) -> Reply:
         """Answers with the outcome that the key already has."""
@@ -631,5 +591,4 @@ class OneShotRequest:
         response = self._idempotency_key.replay(record, self._gateway.upgraded_040_ts)
         if isinstance(response, StoreError):
             raise response
-        response.ts = max(response.ts, self.request.session_token)
         return response

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.gateway.remote_requests import answer
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, Request, Statement
@@ -32,9 +33,9 @@ def test_the_token_of_a_write_that_finds_no_row_covers_its_search(cluster: Locks
     client = Client(cluster, 1)
     gateway = client.driver.gateway
     search = Statement("INSERT INTO copies SELECT * FROM t WHERE n < 0", isolation=Isolation.READ_COMMITTED)
-    one_shot = OneShotRequest(gateway, Request([search]), 0, b"", None)
+    one_shot = OneShotRequest(gateway, Request([search]), 0)
     one_shot.is_local = True  # any other request would log its commit
-    client.call(partial(gateway.start, one_shot))
+    client.call(partial(gateway.start, one_shot, answer(gateway, one_shot)))
     assert client.response.commit_ts == 0
     assert client.response.ts >= commit_ts
 

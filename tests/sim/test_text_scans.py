@@ -57,3 +57,15 @@ def test_a_repeated_text_with_many_parameters_is_not_tokenized_again(session: Si
     assert session.run(*messages) == [["0"], "SELECT 1"]
     with patch.object(commands, "split", side_effect=AssertionError):
         assert session.run(*messages) == [["0"], "SELECT 1"]
+
+
+def test_the_first_statement_of_a_transaction_is_bound_once(session: SimSession) -> None:
+    def run(value: int) -> None:
+        begin = "BEGIN ISOLATION LEVEL SERIALIZABLE"
+        assert session.run(begin, WHOLE_TABLE.format(value), "ROLLBACK") == ["BEGIN", ["0"], "SELECT 1", "ROLLBACK"]
+
+    run(-1)
+    run(-2)
+    with patch.object(Binder, "bind", autospec=True, side_effect=Binder.bind) as bound:
+        run(-3)
+    assert bound.call_count == 1

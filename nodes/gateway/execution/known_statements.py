@@ -3,7 +3,7 @@
 This is the gateway's part of the *short path* of SQL sessions (docs/architecture/sql.md#short-path). For a *known*
 statement, all that does not depend on its values is ready: the role, the plan, and the description of the rows. The
 shards still check the plan and the grants. A `ReadRun` answers a read that needs no PostgreSQL. Any other statement
-only gets its plan from here, as a `PlannedStatement`.
+only gets its plan from here, which its session passes on as `known`.
 
 A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
 as `… WHERE id = 7` and `… WHERE id = 8`.

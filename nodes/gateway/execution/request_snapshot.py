@@ -7,6 +7,7 @@ run (executor.py).
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from functools import partial
 
 from nodes.gateway.dispatch.as_of import AsOf, parse_request
@@ -53,6 +54,11 @@ class RequestSnapshot:
         return 0 if self.access is None else self.access.ts
 
     @property
+    def reads_latest(self) -> bool:
+        """Returns whether the shards will see the plans with the latest rows, so that they can confirm the grants."""
+        return self.as_of is None and not self.max_staleness_ms and not self._request.key
+
+    @property
     def may_turn_into_write(self) -> bool:
         return self.access is not None and self.may_commit and not self.read_only
 
@@ -62,14 +68,13 @@ class RequestSnapshot:
         self.as_of = AsOf(ts=as_of.at(newest))
         self._gateway.snapshots.refuse_cancelled(self._user, self.as_of.ts)
 
-    async def plan(self, statements: list[Statement], now_us: int) -> list[BoundStatement]:
+    def plan(self, statements: list[Statement], now_us: int) -> Awaitable[list[BoundStatement]]:
         """Plans the statements in the catalog of its time."""
         self.catalog_ts = 0
         if self.as_of is not None:
-            return await self._plan_as_of(statements, now_us, self.as_of.ts)
-        reads_latest = not self.max_staleness_ms and not self._request.key
-        return await self._gateway.statements.plan(
-            statements, now_us, self._user, self._deadline, reads_latest=reads_latest
+            return self._plan_as_of(statements, now_us, self.as_of.ts)
+        return self._gateway.statements.plan(
+            statements, now_us, self._user, self._deadline, reads_latest=self.reads_latest
         )
 
     async def _plan_as_of(self, statements: list[Statement], now_us: int, ts: int) -> list[BoundStatement]:
@@ -113,11 +118,7 @@ class RequestSnapshot:
         StoreError if the options of the request contradict its statements.
         """
         request = self._request
-        newest_ts = self._gateway.attempts.newest_ts
         reads_only = not request.conditions and all(bound.reads_only for bound in bound_statements)
-        if request.session_token > newest_ts:
-            message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
-            raise BadRequest(f"{message}: it is not a token of this cluster", sqlstate="22023")
         if self.read_only and not reads_only:
             raise read_only_error()
         if reads_only and self.read_only is not False and not request.key:

@@ -41,7 +41,7 @@ from nodes.sql.gather.reads import VALUE_BYTES, ReadContext
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun
-from nodes.sql.plans.bound import BoundStatement, PlannedStatement, PreparedRequest
+from nodes.sql.plans.bound import BoundStatement, PreparedRequest
 from nodes.sql.plans.inline import InlineUpdate
 from nodes.sql.plans.kinds import Plan, PlanKind
 from nodes.sql.prepare import CatalogLookup, PlanCache, add_options, check_reserved_table, has_long_values, prepare
@@ -118,12 +118,6 @@ class StatementProcessor:
         privileges. Otherwise that takes a round to `s0`.
         """
         level = self._access_level(statements, user)
-        first = statements[0]
-        if isinstance(first, PlannedStatement) and (known := first.bound) is not None:
-            first.bound = None
-            if level is not None and reads_latest and private is None:  # that plan leaves the grants to the shards
-                add_options(known, first)
-                return [known]
         if level is None:  # a newer catalog may know the role
             await self._refresh_roles(statements, user, deadline)
         is_current = level is None  # whether the catalog has caught up with `s0` during this call
@@ -148,6 +142,16 @@ class StatementProcessor:
             else:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
+
+    def adopt(self, known: BoundStatement, statements: list[Statement], user: int) -> list[BoundStatement] | None:
+        """Works like `plan` for one statement whose plan is `known`. Returns None if it needs `plan` all the same.
+
+        A known plan leaves the grants to the shards, so the caller must read the latest rows, in the committed catalog.
+        """
+        if self._access_level(statements, user) is None:
+            return None
+        add_options(known, statements[0])
+        return [known]
 
     async def wait_for_conversion(self, error: ErrorInfo, deadline: int, catalog_ts: int = 0) -> None:
         """Pauses a statement that needs a definition of an earlier version (ddl/conversion.py), or raises its error."""
@@ -252,20 +256,27 @@ class StatementProcessor:
         live = self._host.shards.live
         return f"s{live[(self._host.node - 1) % len(live)]}"
 
-    def guess_shard(self, statement: Statement, user: int) -> int:
-        """Returns the number of the user shard to which all keys of the statement belong.
+    def plan_ahead(self, statement: Statement, user: int) -> tuple[int, BoundStatement | None]:
+        """Binds the first statement of a transaction before that has begun, if its plan is cached.
 
-        Returns 0 if there is none, or if the statement has no plan yet.
+        Returns `only_shard` or 0, and the bound statement if it may serve as a `known` plan.
         """
-        if isinstance(statement, PlannedStatement) and statement.bound is not None:
-            return self.only_shard(statement.bound)
         statements = [replace(statement)]
-        prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
-        return (
-            self.only_shard(prepared.bound_statements[0]) if prepared is not None and prepared.bound_statements else 0
+        level = self._access_level(statements, user)
+        prepared = None if level is None else self._bind_inline(statements, 0, None)
+        if prepared is None or prepared.error is not None:
+            return 0, None
+        bound = prepared.bound_statements[0]
+        # Without its times, it would get those of the transaction. The other cases need the rest of `plan`.
+        is_complete = (
+            statement.statement_us and statement.page is None and not (bound.reserved_table or statement.lacks)
         )
+        if is_complete and bound.entry_ids and _leave_to_shards(prepared, level, may_check_grants=True):
+            return self.only_shard(bound), bound
+        return self.only_shard(bound), None
 
     def only_shard(self, bound: BoundStatement) -> int:
+        """Returns the number of the user shard to which all keys of the statement belong, or 0 if there is none."""
         shards = self._host.shards
         if len(shards.live) == 1:
             return shards.live[0]

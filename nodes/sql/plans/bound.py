@@ -13,7 +13,7 @@ from nodes.sql.schema import SequenceState, TableDef
 from txstore.errors import ErrorInfo
 from txstore.protocol.effects import Effect
 from txstore.protocol.namespaces import UNKNOWN_NAMESPACE
-from txstore.protocol.requests import NO_SEED, Column, CopyPart, Description, PageRequest, RandomSeed, Statement
+from txstore.protocol.requests import NO_SEED, Column, CopyPart, Description, PageRequest, RandomSeed
 from txstore.protocol.workload import EvaluatedBy
 
 DecodedColumns = tuple[int, ...]
@@ -160,15 +160,6 @@ class BoundStatement(msgspec.Struct, array_like=True):
             # A single shard checks the count itself, because it may commit before the gateway sees the rows.
             (fragment,) = self.fragments.values()
             fragment.expect_rows = self.expect_rows
-
-
-class PlannedStatement(Statement):
-    """A statement that brings its plan along, because its session has recognized the text (known_statements.py).
-
-    The first planning takes that plan away, so a restart makes its own.
-    """
-
-    bound: BoundStatement | None = None
 
 
 class PreparedRequest(msgspec.Struct, array_like=True):

@@ -1,4 +1,4 @@
-"""Hands a session's requests to the gateway, and waits for their outcomes. The coroutines raise StoreError.
+"""Runs a session's requests in the gateway, and waits for their outcomes. The coroutines raise StoreError.
 
 A *one-shot request* has all statements of its transaction, and commits by itself. An *interactive transaction* stays
 open for one call after another. Both settle an unknown outcome by a fence before they answer a session
@@ -7,7 +7,7 @@ open for one call after another. Both settle an unknown outcome by a fence befor
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from nodes.gateway.sessions.base.scheduler import RunQueue
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.gateway.tasks import Future, deadline_after
+from nodes.sql.plans.bound import BoundStatement
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
@@ -52,23 +53,55 @@ class Requester:
         if interrupts is not None:
             self.loops = LoopFinder(partial(gateway.statistics.record_loop, user), lambda: self.comment)
 
-    async def submit(self, request: Request, on_attempt: OnAttempt | None = None, may_commit: bool = True) -> Reply:
-        """Runs a one-shot request, and returns its reply with the results decoded.
+    async def submit(self, request: Request) -> Reply:
+        """Runs a one-shot request beside the session's statements, and returns its reply."""
+        return with_decoded_results(await self.start(request, None, True, None))
 
-        Unless it `may_commit`, a statement that turns out to write fails instead.
+    def start(
+        self, request: Request, on_attempt: OnAttempt | None, may_commit: bool, known: BoundStatement | None
+    ) -> Awaitable[Reply]:
+        """Starts a one-shot request, as a task that outlives the session if it may commit. The reply needs
+        `with_decoded_results`.
+
+        Unless it `may_commit`, a statement that turns out to write fails. `known` is as in `OneShotRequest.run`.
         """
-        one_shot = OneShotRequest(self.gateway, request, self.user, b"", None)
+        one_shot = OneShotRequest(self.gateway, request, self.user)
         one_shot.is_local = True
         one_shot.on_attempt = on_attempt
         one_shot.snapshot.may_commit = may_commit
         one_shot.comment = self.comment
         one_shot.loops = self.loops
         finished: Future[Reply] = Future()
-        self.gateway.start(one_shot, finished.resolve)
-        reply: Reply = await self.wait(finished, partial(self.gateway.interrupt, one_shot))
-        unchecked: Any = reply  # a worker's results are still encoded, which mypyc's type check would refuse
-        reply.results = decoded(unchecked.results)
-        return reply
+        self.gateway.start(one_shot, self._run(one_shot, known), finished.resolve)
+        waiting: Awaitable[Reply] = self.wait(finished, partial(self.gateway.interrupt, one_shot))
+        return waiting
+
+    async def _run(self, one_shot: OneShotRequest, known: BoundStatement | None) -> Reply:
+        """Admits and runs the request. An SQL client knows nothing of retries, so this waits out transient errors."""
+        request = one_shot.request
+        snapshot = one_shot.snapshot
+        pauses = 0
+        while True:
+            try:
+                self.gateway.admit(request.statements, request.timeout_ms, self.user)
+                if (page := one_shot.spooled_page()) is not None:
+                    return await one_shot.fetch_spooled(page)
+                if snapshot.as_of is not None:
+                    await snapshot.fix_time(snapshot.as_of)
+                outcome = await one_shot.run(request.statements, None if pauses else known)
+            except StoreError as error:
+                failure = error
+            else:
+                return one_shot.reply_to(outcome)
+            if snapshot.is_cancelled:
+                break
+            try:
+                await pause_after(self.gateway.host, failure, pauses, one_shot.deadline)
+            except StoreError as final:
+                failure = final
+                break
+            pauses += 1
+        return await one_shot.earlier_reply(failure)
 
     def wait(self, future: Future[Any], stop: Callable[[StoreError], None] | None = None) -> Any:
         """Returns an awaitable for the future, which an interrupt can end if this serves a session's statements."""
@@ -132,6 +165,12 @@ def priority_in(error: StoreError) -> bytes:
     A priority is the time at which a transaction first began. The older one gets a lock first, so a retry keeps it.
     """
     return bytes.fromhex(error.info.detail.get("age", ""))
+
+
+def with_decoded_results(reply: Reply) -> Reply:
+    unchecked: Any = reply  # a worker's results are still encoded, which mypyc's type check would refuse
+    reply.results = decoded(unchecked.results)
+    return reply
 
 
 def decoded(results: Results) -> list[Result]:

@@ -13,9 +13,9 @@ There are three exceptions:
   changed the schema does it run in the block's transaction, which alone sees those changes.
 - Outside a block, a SELECT that writes or locks gets an interactive transaction (`_run_select`).
 
-A *block* is the session's transaction (transactions.py), and requests.py explains the two kinds of requests. Whichever
-way is chosen becomes a `Fetch`, which runs the statement once. `_run_with_effects` calls that again while the statement
-stops (nodes/sql/interruptions.py), and then applies its *effects* on the session (txstore/protocol/effects.py).
+A *block* is the session's transaction (transactions.py), and requests.py explains the two kinds of requests. `_send`
+chooses the way, and runs the statement once. `_run_with_effects` sends it again while it stops
+(nodes/sql/interruptions.py), and then applies its *effects* on the session (txstore/protocol/effects.py).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.sql.interruptions import SelectLocks, SelectWrites, stopped_statement
-from nodes.sql.plans.bound import BoundStatement, PlannedStatement
+from nodes.sql.plans.bound import BoundStatement
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.audit import VIA_SQL
@@ -141,7 +141,7 @@ class SessionRunner:
         is_committed_schema = block is None or not block.has_changed_schema
         if command.may_read_catalogs and is_committed_schema and (beside := await self._beside_block(block, command)):
             return self._rows_of(command, await self._fetch(command, beside, statement))
-        return await self._fetch_rows(block, command, statement)
+        return await self._fetch_rows(block, command, statement, None)
 
     def run_planned(self, command: SqlCommand, params: Params, planned: BoundStatement) -> Awaitable[ResultSet]:
         """Works like `run` for a statement that the short path has `planned`, and found to be allowed."""
@@ -149,7 +149,7 @@ class SessionRunner:
             block.has_queried = True
             if block.unfetched is not None:
                 block.unfetched.check_settings()
-        return self._fetch_rows(block, command, self._statement(command, params, planned))
+        return self._fetch_rows(block, command, self._statement(command, params), planned)
 
     async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
         """Returns how to run a statement outside the block's interactive transaction, or None if it must run in the
@@ -163,23 +163,23 @@ class SessionRunner:
             return partial(self._read_catalogs, block, command, described.columns)
         return partial(self._look_up, command) if described.description.only_changes_session else None
 
-    async def _fetch_rows(self, block: TransactionBlock | None, command: SqlCommand, statement: Statement) -> ResultSet:
-        """Runs a statement in the way that the module's table gives, and prepares the reading of its further pages."""
+    async def _fetch_rows(
+        self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, known: BoundStatement | None
+    ) -> ResultSet:
+        """Runs a statement, and prepares the reading of its further pages. Only its first run has the `known` plan."""
         scope: ReadScope
-        fetch: Fetch
         if block is not None and not block.is_read_only:
             scope = block
             self._transactions.write_count += command.kind == CommandKind.WRITE
-            fetch = partial(self._transactions.run_step, block, command)
         else:
             scope = self._scope_of(block)
-            may_turn_into_write = command.kind == CommandKind.READ and not scope.is_read_only
-            fetch = partial(self._run_select if may_turn_into_write else self._run_one_shot, scope, command)
+        fetch = partial(self._send, scope, command)
         shard = self._settings[guc.SHARD] if command.may_read_tables else ""
         if shard:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
         else:
-            (result,) = await self._run_with_effects(command, [statement], partial(fetch, statement))
+            first_run = self._send(scope, command, statement, known)
+            (result,) = await self._run_with_effects(command, [statement], first_run, fetch)
         is_committed = (statement.writes or command.kind == CommandKind.WRITE) and not self._transactions.has_begun
         # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):
@@ -194,6 +194,18 @@ class SessionRunner:
             rows.set_usage(usage_of(current.txn.last_bound_statements))
         return rows
 
+    def _send(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
+    ) -> Awaitable[list[Result]]:
+        """Runs a statement once, in the way that the module's table gives."""
+        if isinstance(scope, TransactionBlock) and not scope.is_read_only:
+            return self._transactions.run_step(scope, command, statement, known)
+        if command.kind == CommandKind.WRITE:
+            return self._write([statement], [command], known)
+        if scope.is_read_only:
+            return self._read(scope, command, statement, known)
+        return self._run_select(scope, command, statement, known)
+
     async def _fetch_page(
         self, command: SqlCommand, fetch: Fetch, statement: Statement, shard: str, after: bytes
     ) -> Result:
@@ -205,7 +217,9 @@ class SessionRunner:
         page = await self._fetch(command, fetch, paged)
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
-    async def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
+    async def _run_select(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None
+    ) -> list[Result]:
         """Runs a SELECT outside a block. It is tried as a read, but may turn out to write or lock, as in a function.
 
         It then gets an interactive transaction. A one-shot request would commit before the rows are sent, and sending
@@ -216,7 +230,7 @@ class SessionRunner:
             try:
                 if key and statement.page is None:
                     return await self._read_under_key(key, scope, command, statement)
-                return await self._run_one_shot(scope, command, statement)
+                return await self._read(scope, command, statement, known)
             except SelectWrites as error:
                 if key and isinstance(error, SelectLocks):  # it locks through a view; the key stays for the next write
                     key = ""
@@ -225,7 +239,7 @@ class SessionRunner:
                 else:
                     mark_as_writes([statement], error)
         if key:
-            return await self._write(Request([statement], self._settings.timeout_ms), [command])
+            return await self._write([statement], [command])
         return await self._transactions.run_step(self._transactions.current_block(), command, statement)
 
     async def _read_under_key(
@@ -239,44 +253,47 @@ class SessionRunner:
         """
         outcome: list[Result] | BadRequest
         try:
-            outcome = await self._run_one_shot(scope, command, statement)
+            outcome = await self._read(scope, command, statement)
         except BadRequest as error:
             outcome = error
         if not isinstance(outcome, SelectWrites):
             with suppress(NotFound, KeyReused):
                 if (await self._transactions.requester.status(key, fence=False)).state == TxnState.COMMITTED:
-                    return await self._write(Request([statement], self._settings.timeout_ms), [command])
+                    return await self._write([statement], [command])
         if isinstance(outcome, BadRequest):
             raise outcome
         return outcome
 
-    async def _run_one_shot(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
-        """Runs a statement as a one-shot request. The first read chooses the snapshot of the `scope`.
+    async def _read(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
+    ) -> list[Result]:
+        """Runs a query as a one-shot request. The first read chooses the snapshot of the `scope`.
 
         That is the snapshot of a read-only block, or of the statement's own further pages.
         """
         settings = self._settings
         is_read_only = scope.is_read_only or statement.page is not None
         request = Request([statement], settings.timeout_ms, is_read_only or None)
-        if command.kind == CommandKind.WRITE:
-            return await self._write(request, [command])
         if scope.snapshot or settings[guc.AS_OF]:
             request.as_of = str(scope.snapshot or settings[guc.AS_OF])
         elif settings.reads_past:
             request.max_staleness_ms = int(settings[guc.STALENESS])
         request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
-        reply = await self._transactions.submit(request, [command])
+        reply = await self._transactions.submit(request, [command], known)
         results = result_sets.results_of(reply)
         has_pages = bool(results[0].next) and not results[0].next.startswith(SPOOLED)
         if not scope.snapshot and reply.shards and (request.needs_snapshot_ts or has_pages):
             scope.snapshot = reply.ts
         return results
 
-    async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
-        """Sends a one-shot request that commits, with the session's idempotency key and its lock fence."""
+    async def _write(
+        self, statements: list[Statement], commands: Sequence[SqlCommand], known: BoundStatement | None = None
+    ) -> list[Result]:
+        """Runs a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL
-        request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=self._locks.lock_fence)
-        reply = await self._transactions.submit(request, commands)
+        key = self._settings[guc.IDEMPOTENCY_KEY]
+        request = Request(statements, self._settings.timeout_ms, key=key, conditions=self._locks.lock_fence)
+        reply = await self._transactions.submit(request, commands, known)
         self._on_committed(reply)
         # DDL returns no rows, so it does not matter if its results were lost.
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
@@ -311,9 +328,10 @@ class SessionRunner:
         self._transactions.check_writable(commands[0])
         await self._claim_temp_schema(commands)
         with self._settings.without_default_timeout() if commands[0].kind == CommandKind.DDL else nullcontext():
-            request = Request([self._statement(command, params) for command in commands], self._settings.timeout_ms)
-            send = partial(self._write, request, commands)
-            results = await self._run_with_effects(commands[0], request.statements, send)
+            statements = [self._statement(command, params) for command in commands]
+            results = await self._run_with_effects(
+                commands[0], statements, self._write(statements, commands), lambda _: self._write(statements, commands)
+            )
         return [
             self._rows_of(command, result, is_committed=True) for command, result in zip(commands, results, strict=True)
         ]
@@ -354,12 +372,11 @@ class SessionRunner:
 
     # -- what a statement knows of its session
 
-    def _statement(self, command: SqlCommand, params: Params, planned: BoundStatement | None = None) -> Statement:
+    def _statement(self, command: SqlCommand, params: Params) -> Statement:
         """Returns the statement for the store, with all that travels with it from the session."""
         settings = self._settings
         block = self._transactions.block
-        statement = Statement(command.sql) if planned is None else PlannedStatement(command.sql, bound=planned)
-        statement.params = [*params, *command.literals]
+        statement = Statement(command.sql, [*params, *command.literals])
         statement.as_text = True
         statement.times = settings.times
         statement.context = settings.context
@@ -422,12 +439,13 @@ class SessionRunner:
 
     async def _fetch(self, command: SqlCommand, fetch: Fetch, statement: Statement) -> Result:
         """Runs one statement through `_run_with_effects`, and returns its result."""
-        return (await self._run_with_effects(command, [statement], partial(fetch, statement)))[0]
+        return (await self._run_with_effects(command, [statement], fetch(statement), fetch))[0]
 
     async def _run_with_effects(
-        self, command: SqlCommand, statements: list[Statement], send: Callable[[], Awaitable[list[Result]]]
+        self, command: SqlCommand, statements: list[Statement], running: Awaitable[list[Result]], again: Fetch
     ) -> list[Result]:
-        """Calls `send` until the session has the advisory locks of the `statements`, and then applies their effects.
+        """Awaits the `running` statements, and applies their effects. While they stop, it gives them what they lack,
+        and calls `again` with the first of them.
 
         It also sends their notices. After an error, it still applies the effects that no rollback undoes.
         """
@@ -437,11 +455,12 @@ class SessionRunner:
         try:
             while True:
                 try:
-                    results = await send()
+                    results = await running
                     break
                 except StoreError as error:
                     stop = error
                 await self._supply(statements, stop)
+                running = again(statements[0])
             for result in results:
                 if result.notices:
                     self._send_notices(result.notices)
@@ -662,7 +681,7 @@ class SessionRunner:
         if not (block := self._transactions.current_block()).is_read_only:
             raise sql_error("25000", "only a read-only transaction has a snapshot", "Use BEGIN READ ONLY.")
         if not block.snapshot:
-            await self._run_one_shot(block, _ANY_READ, Statement(_ANY_READ.sql, is_internal=True))
+            await self._read(block, _ANY_READ, Statement(_ANY_READ.sql, is_internal=True))
         return block.snapshot
 
 

@@ -10,7 +10,7 @@ statement in it is a *step*. runner.py decides which statements those are.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from sys import getsizeof
@@ -25,13 +25,14 @@ from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
 from nodes.gateway.sessions.store.interrupts import Interrupts
-from nodes.gateway.sessions.store.requests import Requester, decoded, priority_in
+from nodes.gateway.sessions.store.requests import Requester, decoded, priority_in, with_decoded_results
 from nodes.gateway.sessions.store.unfetched import UnfetchedPortals
 from nodes.gateway.tasks import Future, deadline_after
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
 from nodes.pgwire.settings import SavedSettings, SessionSettings
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.time_budget import length_of
 from txstore.errors import BadRequest, Forbidden, NotSupported, StoreError, TooLarge, Unavailable
 from txstore.protocol.classifier import CommandKind
@@ -150,13 +151,19 @@ class Transactions:
 
     # -- one-shot requests
 
-    async def submit(self, request: Request, commands: Sequence[SqlCommand], reads_catalogs: bool = False) -> Reply:
+    async def submit(
+        self,
+        request: Request,
+        commands: Sequence[SqlCommand],
+        known: BoundStatement | None = None,
+        reads_catalogs: bool = False,
+    ) -> Reply:
         """Runs a one-shot request. It first waits for a permit, because a user may run only so many at once
         (`UserState.requests`).
 
         `commands` are those of its statements, so that the position of an error can refer to the client's text. A
         request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
-        node.
+        node. `known` is the plan of the only statement, if the short path has found it.
         """
         _check_size(request.statements)
         request.held_locks = self.locks.claims
@@ -173,7 +180,7 @@ class Transactions:
                 answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
                 return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
             may_commit = commands[0].kind != CommandKind.READ or bool(request.key)
-            return await self.requester.submit(request, self._channel.announce, may_commit)
+            return with_decoded_results(await self.requester.start(request, self._channel.announce, may_commit, known))
         except StoreError as error:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
             raise commands[failed_index].locate_error(error) from None
@@ -211,19 +218,28 @@ class Transactions:
             )
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
-    async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
+    async def run_step(
+        self, block: TransactionBlock, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
+    ) -> list[Result]:
         """Runs a statement in the block's interactive transaction, which it begins if necessary."""
         self.require_writer()  # the user may have lost that right since BEGIN
         if command.kind != CommandKind.READ:
             self.on_write()
-        _check_size([statement])
+        statements = [statement]
+        _check_size(statements)
         try:
             self.interrupts.begin_request()
-            txn = block.txn or await self._begin(block, statement)
+            if (txn := block.txn) is None:
+                planner = self.requester.gateway.statements
+                if known is None:
+                    anchor, known = planner.plan_ahead(statement, self.user.account.id)
+                else:
+                    anchor = planner.only_shard(known)
+                txn = await self._begin(block, anchor)
             if block.savepoints:
                 self._prepare_savepoints(block, txn, statement)
             try:
-                return decoded(await self.interrupts.wait(self._run(txn, [statement])))
+                return decoded(await self.interrupts.wait(self._run(txn, statements, known)))
             finally:  # an error of the statement may come from early effects too
                 if block.unfetched is not None and not (txn.is_busy or txn.is_done or statement.fires_triggers):
                     block.unfetched.check_statement(txn.last_bound_statements)
@@ -246,9 +262,8 @@ class Transactions:
             reason = "the transaction was rolled back, because its statement was cancelled"
             block.abort_reason = sql_error("40000", reason)
 
-    async def _begin(self, block: TransactionBlock, first: Statement) -> InteractiveTxn:
-        """Begins the block's interactive transaction. Its anchor is the shard that the `first` statement will use."""
-        anchor = self.requester.gateway.statements.guess_shard(first, self.user.account.id)
+    async def _begin(self, block: TransactionBlock, anchor: int) -> InteractiveTxn:
+        """Begins the block's interactive transaction. `anchor` is the shard that its first statement will use, or 0."""
         priority = self._priority
         self._priority = b""
         block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority, anchor=anchor)
@@ -272,13 +287,13 @@ class Transactions:
             for savepoint in unsent:
                 savepoint.number = number
 
-    def _run(self, txn: InteractiveTxn, statements: list[Statement]) -> Future[Any]:
+    def _run(self, txn: InteractiveTxn, statements: list[Statement], known: BoundStatement | None) -> Future[Any]:
         """Starts the statements in the transaction, and returns the future of their results."""
         # `may_idle` lifts the gateway's idle timeout. That stays for a SERIALIZABLE transaction of a user who may not
         # hold locks, because even its reads take locks, which would stop the writers.
         txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
         results: Future[Any] = Future()
-        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve)
+        txn.run(statements, self.settings.timeout_ms, self.locks.claims, results.resolve, known)
         return results
 
     async def reserve_lock(self, request: Effect) -> None:
@@ -410,7 +425,10 @@ class Transactions:
                 request = Request(list(last), self.settings.timeout_ms, conditions=self.locks.lock_fence)
                 reply = await self.submit(request, [COMMIT_COMMAND])
             else:
-                reply = await self._commit_txn(block.txn, last)
+                txn = block.txn
+                if last:
+                    await self._run(txn, list(last), None)
+                reply = await self._commit_txn(txn)
         except StoreError as error:
             self._priority = priority_in(error)
             self._end(block)
@@ -420,17 +438,14 @@ class Transactions:
         block.commit_ts = reply.commit_ts
         block.txn = None
 
-    async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
+    def _commit_txn(self, txn: InteractiveTxn) -> Awaitable[Reply]:
         """Commits an interactive transaction. If the outcome is unknown, a fence decides it."""
-        if last:
-            await self._run(txn, list(last))
         self.interrupts.begin_commit()
         self._channel.announce(txn.id)
         lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
         ended: Future[Any] = Future()
         txn.commit(self.locks.lock_fence, self.settings.timeout_ms, lock_timeout_ms, self.locks.claims, ended.resolve)
-        reply: Reply = await self.interrupts.wait(ended, lambda error: txn.interrupt_commit())
-        return reply
+        return self.interrupts.wait(ended, lambda error: txn.interrupt_commit())
 
     async def fail(self) -> None:
         """Marks the block as failed. It loses its locks at once, unless it can still go back to a savepoint."""
