@@ -24,7 +24,7 @@ import msgspec
 
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol import temporary
-from txstore.protocol.classifier import SESSION_KEYWORDS, CommandKind, asks_to_analyze, command_name
+from txstore.protocol.classifier import SESSION_KEYWORDS, CommandKind, asks_to_analyze, command_name, explain_length
 from txstore.protocol.lexer import Token, tokenize
 
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
@@ -115,6 +115,8 @@ def by_keywords(words: list[str]) -> Syntax | None:
     # SELECT INTO creates a table, and FOR may begin a locking clause.
     if first == "select" and "into" not in words and "for" not in words:
         return Syntax(CommandKind.READ, "SELECT")
+    if first == "explain" and words[explain_length(words)] == "execute":  # only the session has that statement
+        return Syntax(CommandKind.UTILITY, "EXPLAIN")
     if first == "explain":
         return None if asks_to_analyze(words) else Syntax(CommandKind.READ, "EXPLAIN")
     if words[:2] == ["set", "constraints"]:

@@ -18,11 +18,12 @@ from nodes.gateway.sessions.store.result_sets import ResultSet
 from nodes.gateway.sessions.store.transactions import NotifyCommand
 from nodes.pgwire import commands, types
 from nodes.pgwire import settings as guc
+from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import not_in_block, sql_error
 from nodes.pgwire.tokens import CONSTANT, TokenStream
 from txstore.errors import NotSupported
 from txstore.protocol import temporary
-from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind
+from txstore.protocol.classifier import TRANSACTION_ENDS, CommandKind, explain_length
 from txstore.protocol.relay import EditRoles
 from txstore.protocol.requests import LOCALE_SETTINGS, Column
 
@@ -73,6 +74,10 @@ async def _describe_utility(
             target = _executable(session, tokens.name())
             await session.describe(target)
             return target.columns, []
+        case "explain":
+            prefix = _explain_prefix(tokens)
+            explained = await _explained(session, prefix, _executable(session, tokens.name()).query)
+            return (await session.runner.describe(explained)).columns, []
         case "declare":
             declaration = await cursors.parse_declare(session, tokens)
             query = declaration.query.with_casts(await session.user_types.casts(statement.oids))
@@ -319,6 +324,38 @@ async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
 
 async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
     """Runs EXECUTE name [(constant, ...)]."""
+    statement, params = _read_call(session, tokens)
+    # Sending the rows of a write can still fail, so it must not commit before that.
+    may_fail = statement.query.kind == CommandKind.WRITE and statement.columns is not None
+    return await session.execute(Portal(statement, params, is_autocommit=portal.is_autocommit and not may_fail))
+
+
+async def _explain(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    """Runs EXPLAIN [options] EXECUTE name [(constant, ...)], as the EXPLAIN of the prepared statement's text."""
+    prefix = _explain_prefix(tokens)
+    target, params = _read_call(session, tokens)
+    query = target.query
+    explained = await _explained(session, prefix, query)
+    is_autocommit = portal.is_autocommit and explained.kind == CommandKind.READ  # as in `_execute`
+    values = [*params[: query.count], *query.literals]
+    return await session.execute(Portal(PreparedStatement(explained, []), values, is_autocommit=is_autocommit))
+
+
+def _explain_prefix(tokens: TokenStream) -> str:
+    """Skips to the name after EXPLAIN [options] EXECUTE, and returns the text before EXECUTE."""
+    command = tokens.command
+    tokens.at = explain_length([token.text for token in command.tokens])
+    prefix = command.sql[: command.tokens[tokens.at].start]
+    tokens.expect("execute")
+    return prefix
+
+
+async def _explained(session: SqlSession, prefix: str, query: SqlCommand) -> SqlCommand:
+    return (await session.split(f"{prefix} {query.sql}"))[0]
+
+
+def _read_call(session: SqlSession, tokens: TokenStream) -> tuple[PreparedStatement, list[str | None]]:
+    """Reads what follows EXECUTE, and returns the statement with the values of its parameters."""
     statement = _executable(session, name := tokens.name())
     params = list[str | None]()
     while (tokens.take(",") if params else tokens.take("(")) and CONSTANT.match(tokens.peek()):
@@ -327,9 +364,7 @@ async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
         raise NotSupported("an argument of EXECUTE that is not a plain constant")
     if len(params) != len(statement.oids):
         raise sql_error("42601", f'wrong number of parameters for prepared statement "{name}"')
-    # Sending the rows of a write can still fail, so it must not commit before that.
-    may_fail = statement.query.kind == CommandKind.WRITE and statement.columns is not None
-    return await session.execute(Portal(statement, params, is_autocommit=portal.is_autocommit and not may_fail))
+    return statement, params
 
 
 def _executable(session: SqlSession, name: str) -> PreparedStatement:
@@ -365,7 +400,7 @@ _COMMANDS: dict[str, Callable[[SqlSession, TokenStream, Portal], Awaitable[Resul
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
     "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
     "execute": _execute, "deallocate": _deallocate, "declare": cursors.declare,
-    "close": cursors.close, "copy": _copy,
+    "close": cursors.close, "copy": _copy, "explain": _explain,
 }  # fmt: skip
 
 
