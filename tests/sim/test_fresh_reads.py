@@ -196,6 +196,23 @@ def test_the_shards_refuse_a_revoked_role_whose_gateway_has_an_old_catalog(is_ap
         assert [app.rows(sql, account) for sql in (BY_KEY, JOIN, DEPOSIT)] == [NO_ANSWER] * 3
 
 
+@pytest.mark.parametrize("condition", ["balance >= 0", "balance < 0"])
+def test_a_write_that_is_planned_again_leaves_its_grants_to_the_shards(condition: str) -> None:
+    search = f"UPDATE accounts SET balance = balance + 1 WHERE {condition} RETURNING balance"
+    with bank() as (cluster, _, _, _):
+        admin = Client(cluster, 1)
+        admin.rounds(roles_sql())
+        admin.rounds("GRANT ALL ON accounts TO staff")
+        app = Client(cluster, 2, USER)
+        app.isolation = Isolation.READ_COMMITTED
+        app.rounds(search)
+        with patch.object(app.driver.gateway.rpc, "refresh_catalog", side_effect=AssertionError):
+            app.rounds(search)
+        cluster.isolate(2, "s0")
+        admin.rounds(roles_sql(admin.driver.catalog.table(ROLES_ENTRY).version, is_member=False))
+        assert app.rows(search) == NO_ANSWER
+
+
 def test_no_error_shows_a_value_to_a_revoked_role() -> None:
     telling = "INSERT INTO notes SELECT chr(2000000 + balance) FROM accounts"
     with bank() as (cluster, _, _, _):

@@ -34,7 +34,7 @@ from nodes.gateway.dispatch.reads import ReadMode, ReadRouter
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan, table_changed
-from nodes.gateway.failures.restarts import Reason, Restart, reason_of, with_restarts
+from nodes.gateway.failures.restarts import PrepareRestart, Reason, Restart, reason_of, with_restarts
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
@@ -374,14 +374,17 @@ class LockingAccess(ShardAccess):
     def end_statement(self) -> None:
         self.is_in_statement = False
 
-    async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
-        """Runs steps that have no plan, such as deferred checks, as a statement. `start_over` may repeat them.
+    async def as_statement(
+        self, work: Callable[[], Awaitable[T]], deadline: int, prepare_restart: PrepareRestart | None = None
+    ) -> T:
+        """Runs `work` as one statement, and again while `prepare_restart` allows that. Steps that have no plan, such as
+        deferred checks, leave this to `start_over`.
 
         So `work` must undo its steps when it fails, and keep nothing that it has read.
         """
         self.begin_statement()
         try:
-            return await with_restarts(work, partial(self.start_over, deadline))
+            return await with_restarts(work, prepare_restart or partial(self.start_over, deadline))
         finally:
             self.end_statement()
 

@@ -168,9 +168,9 @@ class StatementRun:
 
     # -- within a transaction
 
-    async def run(
+    def run(
         self, access: LockingAccess, now_us: int, on_planned: OnPlanned | None = None, replay: Replay | None = None
-    ) -> Results:
+    ) -> Awaitable[Results]:
         """Runs the statements as steps of a transaction, and returns one result for each.
 
         `on_planned` gets each plan before it runs. Without `replay`, code may not change the schema.
@@ -180,24 +180,22 @@ class StatementRun:
         access.session.lock_timeout_ms = first.lock_timeout_ms
         access.note_context(first.context)
         if first.fires_triggers:
-            return [await self.fire_triggers(access, first)]
+            return self._run_triggers(access, first)
         searcher = Searcher(self._gateway, access, self._user, self._deadline)
         searcher.executor.running = first
         searcher.executor.may_replay = replay is not None and len(self.statements) == 1
         run_once = partial(self._run_once, searcher, on_planned, replay)
-        access.begin_statement()
-        try:
-            return await with_restarts(run_once, partial(self._restart_in_txn, access))
-        finally:
-            access.end_statement()
+        return access.as_statement(run_once, self._deadline, partial(self._restart_in_txn, access))
 
     async def _run_once(self, searcher: Searcher, on_planned: OnPlanned | None, replay: Replay | None) -> Results:
         """Plans the statements if necessary, evaluates them in their way to search, and replays their code's DDL."""
         access = searcher.access
         executor = searcher.executor
         if not self._is_planned:
+            # A client's statement that is planned again leaves its grants to the shards, as its first plan did.
+            reads_latest = bool(self._given[1]) and not access.repeatable_ts
             self.bound_statements = await self._gateway.statements.plan(
-                self.statements, self.now_us, self._user, self._deadline, 0, access.catalog
+                self.statements, self.now_us, self._user, self._deadline, 0, access.catalog, reads_latest
             )
             self._is_planned = True
         search = self._search
@@ -244,6 +242,9 @@ class StatementRun:
             return Search.BY_KEY
         return search
 
+    async def _run_triggers(self, access: LockingAccess, running: Statement) -> Results:
+        return [await self.fire_triggers(access, running)]
+
     async def fire_triggers(self, access: LockingAccess, running: Statement | None) -> Result:
         """Fires all deferred triggers as one statement, with the session and the isolation level of `running`."""
         self._given = [], []
@@ -253,14 +254,10 @@ class StatementRun:
             raise table_changed() from None
         return fired
 
-    async def _fire(self, access: LockingAccess, running: Statement | None) -> Result:
+    def _fire(self, access: LockingAccess, running: Statement | None) -> Awaitable[Result]:
         self._forget_runs()
         fire_once = partial(self._fire_once, Searcher(self._gateway, access, self._user, self._deadline), running)
-        access.begin_statement()
-        try:
-            return await with_restarts(fire_once, partial(self._restart_in_txn, access))
-        finally:
-            access.end_statement()
+        return access.as_statement(fire_once, self._deadline, partial(self._restart_in_txn, access))
 
     async def _fire_once(self, searcher: Searcher, running: Statement | None) -> Result:
         access = searcher.access

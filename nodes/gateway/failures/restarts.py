@@ -23,6 +23,8 @@ from nodes.sql.interruptions import SelectLocks, SelectWrites
 from txstore.errors import SnapshotTooOld, StoreError, TooLarge, TxnOutcome
 from txstore.protocol.requests import Statement
 
+PrepareRestart = Callable[[Exception], Awaitable[bool]]  # see `with_restarts`
+
 
 class Reason(Enum):
     """Why a statement runs again. Each comment gives the cause, and then what happens before the next run."""
@@ -45,9 +47,7 @@ class Restart(Exception):
         self.reason = reason
 
 
-async def with_restarts[T](
-    run_once: Callable[[], Awaitable[T]], prepare_restart: Callable[[Exception], Awaitable[bool]]
-) -> T:
+async def with_restarts[T](run_once: Callable[[], Awaitable[T]], prepare_restart: PrepareRestart) -> T:
     """Calls `run_once` until it succeeds, or until `prepare_restart` returns False for its failure.
 
     The preparation may send steps itself. If it fails, that counts as the failure of a run.
