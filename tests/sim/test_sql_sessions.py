@@ -108,6 +108,19 @@ def test_a_known_read_does_not_believe_a_deposed_leader_in_its_own_node(sql: str
         assert reader.run(sql) in (only(1), ["57014"])
 
 
+@reads
+def test_a_known_read_stays_on_the_short_path_while_other_sessions_run_it(sql: str) -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster, 1)
+        readers = [server.connect() for _ in range(8)]
+        for reader in readers:
+            reader.run(sql)
+        with patch.object(SessionRunner, "_fetch_rows", side_effect=AssertionError):
+            for reader in readers:
+                reader.send(sql)
+            assert [reader.answers() for reader in readers] == [only(0)] * 8
+
+
 def test_a_known_read_leaves_its_errors_to_the_general_way() -> None:
     def share(parts: bytes) -> bytes:
         return bind(parts, statement="share") + describe("P") + execute() + SYNC

@@ -272,13 +272,13 @@ class ReadRun:
         executor = Executor(gateway, access, self._user, deadline)
         executor.may_use_postgres = False
         self.bound.as_text = True
-        self.known.declined += 1
         try:
             results = await executor.run([self.bound])
         except StoreError, StalePlan:
-            return None
-        result = results[0] if isinstance(results, list) else None
+            results = []
+        result = results[0] if isinstance(results, list) and results else None
         if not isinstance(result, Result) or self.bound.outcome.rows_read >= host.constants.table_cache_rows:
+            self.known.declined += 1
             return None
         self.known.declined = 0
         seconds = (host.env.clock_us() - self.begun_us) / 1e6
