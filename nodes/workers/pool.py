@@ -39,6 +39,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from math import inf
 from typing import Any, NamedTuple
 
 import msgspec
@@ -118,17 +119,17 @@ class QueueKey(NamedTuple):
 
 
 class PendingTask:
-    """Tracks a queued or running task. `result_type` is the type of its result."""
+    """Tracks a queued or running task. `result_type` is the type of its result, and `deadline` a time of the loop."""
 
-    __slots__ = ("callback", "flow", "is_done", "is_long", "is_slow", "result_type", "task", "timer", "worker")
+    __slots__ = ("callback", "deadline", "flow", "is_done", "is_long", "is_slow", "result_type", "task", "worker")
 
-    def __init__(self, task: WorkerTask, result_type: Any, user: int, callback: WorkCallback) -> None:
+    def __init__(self, task: WorkerTask, result_type: Any, user: int, deadline: float, callback: WorkCallback) -> None:
         self.task = task
         self.result_type = result_type
         self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _must_keep_up(task))
         self.callback = callback
         self.worker: Worker | None = None
-        self.timer: asyncio.TimerHandle | None = None  # of its timeout
+        self.deadline = deadline
         self.is_long = False
         self.is_slow = False
         self.is_done = False
@@ -147,8 +148,6 @@ class PendingTask:
         """
         self.is_done = True
         self.callback = _ignore_result
-        if self.timer is not None:
-            self.timer.cancel()
 
 
 def _must_keep_up(task: WorkerTask) -> bool:
@@ -174,7 +173,7 @@ class Worker(asyncio.Protocol):
         self.is_yielding = False  # its backend has a lower priority than the node, which can rise again
         self.since = 0.0  # when it became idle or busy, on the loop's clock
         self.slept_s = 0.0  # during the current task
-        self.timer: asyncio.TimerHandle | None = None  # polls it when it is busy, and stops it when it is idle
+        self.due = inf  # the time at which it is polled if it is busy, and stopped if it is idle
         self._pool = pool
         self._plans = SentPlans()
         self._processes: list[ProcessHandle] = []  # its own process, and then the backend that it uses, if any
@@ -326,6 +325,8 @@ class WorkerPool:
         self._starting = Counter[bool]()  # processes that are starting, by `is_background`
         self._usage = WorkerUsage(loop.time())
         self._is_contended = False
+        self._timer: asyncio.TimerHandle | None = None  # one serves all tasks and workers; see `_wake_by`
+        self._timer_at = inf
 
     def submit(
         self, task: WorkerTask, result_type: Any, user: int, seconds: float, callback: WorkCallback
@@ -335,7 +336,7 @@ class WorkerPool:
         It ends with `callback(result, None)`, where the result has the `result_type`, or with `callback(None, error)`.
         It fails if it has not ended within `seconds`, or if the user has too many waiting.
         """
-        pending = PendingTask(task, result_type, user, callback)
+        pending = PendingTask(task, result_type, user, self._loop.time() + seconds, callback)
         waiting = self._waiting.setdefault(QueueKey(pending.flow, False), deque())
         limit = limit_of(user, MAX_WAITING)
         if user and len(waiting) + len(self._waiting.get(QueueKey(pending.flow, True), ())) >= limit:
@@ -343,8 +344,8 @@ class WorkerPool:
             self._loop.call_soon(pending.end, None, TooManyRequests(message))
             return pending.cancel
         waiting.append(pending)
-        pending.timer = self._loop.call_later(seconds, self._on_timeout, pending)
-        self._loop.call_soon(self._dispatch)
+        self._wake_by(pending.deadline)
+        self._loop.call_soon(self._dispatch)  # by then it knows all tasks of this turn, and so sees a contention
         return lambda: self._cancel(pending)
 
     def count_busy(self) -> int:
@@ -370,13 +371,13 @@ class WorkerPool:
         self._usage.pay(self._loop.time())  # the flows' debts shrink as time passes
         flows = [*self._busy, *(queue.flow for queue in self._waiting)]
         self._is_contended = len({flow.user for flow in flows}) >= CONTENTION_USERS
-        while (assignment := self._next()) is not None:
+        while self._waiting and (assignment := self._next()) is not None:
             queue, worker = assignment
             pending = self._waiting[queue].popleft()
             self._waiting.move_to_end(queue)
             self._busy[queue.flow] = self._busy.get(queue.flow, 0) + 1
             self._idle.remove(worker)
-            self._set_timer(worker, POLL_INTERVAL_S, self._poll_worker)
+            self._begin_phase(worker, POLL_INTERVAL_S)
             if worker.priority is Priority.NORMAL and self._demotes(queue.flow):
                 worker.priority = Priority.DEMOTED
             if worker.is_yielding and self._usage.is_interactive(queue.flow):
@@ -494,12 +495,40 @@ class WorkerPool:
         log.error("no worker process could be started: %s", reason)
         self._loop.call_later(RETRY_DELAY_S, self._dispatch)
 
-    def _set_timer(self, worker: Worker, seconds: float, callback: Callable[[Worker], None]) -> None:
-        """Notes that the worker has become busy or idle, and calls `callback` if it still is after `seconds`."""
-        if worker.timer is not None:
-            worker.timer.cancel()
+    def _begin_phase(self, worker: Worker, seconds: float) -> None:
+        """Notes that the worker has become busy or idle. It is `due` if it still is after `seconds`."""
         worker.since = self._loop.time()
-        worker.timer = self._loop.call_later(seconds, callback, worker)
+        worker.due = worker.since + seconds
+        self._wake_by(worker.due)
+
+    def _wake_by(self, time: float) -> None:
+        """Has `_on_timer` called at this time or earlier. So a series of short tasks sets and cancels no timers."""
+        if time < self._timer_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = time
+            self._timer = self._loop.call_at(time, self._on_timer)
+
+    def _on_timer(self) -> None:
+        """Ends the tasks that are late, and looks after the workers that are due."""
+        now = max(self._loop.time(), self._timer_at)  # a timer may be early by the resolution of the loop's clock
+        self._timer_at = inf
+        running = [worker.pending for worker in self._workers if worker.pending is not None]
+        for pending in [*running, *[task for tasks in self._waiting.values() for task in tasks]]:
+            if pending.is_done:
+                continue
+            if pending.deadline > now:
+                self._wake_by(pending.deadline)
+            else:
+                self._abandon(pending)
+                pending.end(None, StoreError.of(STATEMENT_TIMEOUT))
+        for worker in list(self._workers):
+            if worker.due > now:
+                self._wake_by(worker.due)
+            else:
+                worker.due = inf
+                self._poll_worker(worker)
+                self._stop_if_idle(worker)
 
     def _poll_worker(self, worker: Worker) -> None:
         """Checks a busy worker, and schedules the next check.
@@ -530,8 +559,8 @@ class WorkerPool:
             busy_in_background = sum(other.is_background and other.pending is not None for other in self._workers)
             if busy_in_background >= SCHED_IDLE_THRESHOLD:
                 worker.set_sched_idle()
-        interval_s = LONG_POLL_INTERVAL_S if pending.is_long else POLL_INTERVAL_S
-        worker.timer = self._loop.call_later(interval_s, self._poll_worker, worker)
+        worker.due = self._loop.time() + (LONG_POLL_INTERVAL_S if pending.is_long else POLL_INTERVAL_S)
+        self._wake_by(worker.due)
         # In both cases the task has left its place to a waiting one.
         if becomes_slow or (was_foreground and worker.foreground_flow is None):
             self._dispatch()
@@ -626,7 +655,7 @@ class WorkerPool:
 
     def _make_idle(self, worker: Worker) -> None:
         self._idle.append(worker)
-        self._set_timer(worker, SCHED_IDLE_TIMEOUT_S if worker.is_sched_idle else IDLE_TIMEOUT_S, self._stop_if_idle)
+        self._begin_phase(worker, SCHED_IDLE_TIMEOUT_S if worker.is_sched_idle else IDLE_TIMEOUT_S)
         self._dispatch()
 
     def _stop_if_idle(self, worker: Worker) -> None:
@@ -636,10 +665,6 @@ class WorkerPool:
             worker.stop()
 
     # -- the end of a task
-
-    def _on_timeout(self, pending: PendingTask) -> None:
-        self._abandon(pending)
-        pending.end(None, StoreError.of(STATEMENT_TIMEOUT))
 
     def _cancel(self, pending: PendingTask) -> None:
         if not pending.is_done:
