@@ -5,7 +5,7 @@ All runs of one evaluation get the same random values and the same values of seq
 
 from __future__ import annotations
 
-import hmac
+from hashlib import blake2b
 from typing import NamedTuple
 
 import msgspec
@@ -83,8 +83,9 @@ class PostgresRuns:
         page = self._part.written_pages, gathered.page
         key = b""
         for purpose, part in zip(("numbers", "secrets"), gathered.random_seed.parts, strict=True):
-            message = msgspec.msgpack.encode([purpose, execution.reads.user, part, *page])
-            key += hmac.digest(execution.gateway.host.signing_secret, message, "sha256")
+            message = [execution.gateway.host.signing_secret, purpose, execution.reads.user, part, *page]
+            # Unlike SHA-2, BLAKE2 is a secure MAC if the secret comes first. OpenSSL's HMAC takes longer to set up.
+            key += blake2b(msgspec.msgpack.encode(message), digest_size=32).digest()
         return key
 
     def keep_for_restart(self, clock_readings: list[int]) -> None:
