@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from nodes.graphs import closure
-from nodes.sql.catalog import Catalog, name_in_catalog
+from nodes.sql.catalog import Catalog
 from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from txstore.protocol.lexer import name, tokenize
@@ -24,7 +24,6 @@ _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_pr
 # These functions take a type as an argument. So they may run the CHECK of any domain, and no dependency shows which.
 _CONVERTS_TO_ANY_TYPE = re.compile(r"\b((txstore_real_)?pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
 _NAME = re.compile(r'[\w"]')  # how an identifier begins
-_RELATIONS = (EntryKind.TABLE, EntryKind.VIEW, EntryKind.INDEX, EntryKind.SEQUENCE)
 _NOT_VOLATILE = re.compile(r"^ (STABLE|IMMUTABLE)\b", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
@@ -59,12 +58,8 @@ def inlined_names(entry: TableDef) -> set[str]:
 
     It records no dependencies for these, so they neither follow a rename nor prevent a drop.
     """
-    return set[str]().union(*map(identifiers_in, _inlined_bodies(entry)))
-
-
-def _inlined_bodies(entry: TableDef) -> list[str]:
     is_sql = entry.kind == EntryKind.FUNCTION and "\n LANGUAGE sql\n" in entry.script
-    return _bodies(entry.script) if is_sql else []
+    return set[str]().union(*map(identifiers_in, _bodies(entry.script) if is_sql else []))
 
 
 class Call(NamedTuple):
@@ -162,45 +157,20 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
     )
 
 
-def inlined_by(entries: Catalog, callers: Iterable[TableDef]) -> list[TableDef]:
-    """Returns what PostgreSQL may look at when it simplifies the expressions of the indexes and generated columns among
-    the `callers`, as it does to load them. That includes whatever the inlined bodies of their functions name.
+def inlined_by(entries: Catalog, caller: TableDef) -> list[TableDef]:
+    """Returns what PostgreSQL may look at when it simplifies the expressions of an index, or the generated columns of a
+    table. That includes whatever the inlined bodies of their functions name.
     """
 
     def used_by(entry: TableDef) -> list[TableDef]:
         names = inlined_names(entry)
-        named = [*entries.mentioned(names), *entries.implicit.values()] if names else []
-        return [used for used in entries.dependencies(entry) + named if used.kind not in _RELATIONS]
+        return entries.dependencies(entry) + ([*entries.mentioned(names), *entries.implicit.values()] if names else [])
 
-    called = []
-    for entry in [caller for caller in callers if caller.kind in (EntryKind.INDEX, EntryKind.TABLE)]:
-        generated = names_in(" ".join([column.default_sql for column in entry.columns if column.is_generated]))
-        called += [used for used in used_by(entry) if entry.kind == EntryKind.INDEX or used.short_name in generated]
-    return closure(called, used_by)
-
-
-def unrecorded_relations(entries: Catalog, routine: TableDef) -> list[TableDef]:
-    """Returns the tables and views that the body of a function in SQL names, without PostgreSQL recording a dependency.
-
-    Only names with their schemas count, because the routine of an index runs without a search path.
-    """
-    words = [name(token.text) for body in _inlined_bodies(routine) for token in tokenize(body)]
-    paths = [words[position - 1 : position + 2] for position in range(1, len(words) - 1) if words[position] == "."]
-    named = [entries.table(entries.namespace + name_in_catalog(EntryKind.TABLE, path[0], path[2])) for path in paths]
-    return [
-        entry
-        for entry in named
-        if entry is not None
-        and entry.kind in (EntryKind.TABLE, EntryKind.VIEW)
-        and entry.name not in routine.depends_on
-    ]
-
-
-def needs_no_table(entries: Catalog, entry: TableDef) -> bool:
-    """Returns whether the entry is no table or view, and depends on none, not even indirectly."""
-    return all(
-        needed.kind not in (EntryKind.TABLE, EntryKind.VIEW) for needed in closure([entry], entries.dependencies)
-    )
+    generated = names_in(" ".join([column.default_sql for column in caller.columns if column.is_generated]))
+    called = [used for used in entries.dependencies(caller) if used.kind in ROUTINES]
+    used = closure([each for each in called if caller.kind == EntryKind.INDEX or each.short_name in generated], used_by)
+    # A body may also name the fields of its arguments.
+    return used + closure([caller], entries.dependencies) if any(map(inlined_names, used)) else used
 
 
 def may_write(routine: TableDef, table: TableDef) -> bool:

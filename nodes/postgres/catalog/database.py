@@ -36,7 +36,9 @@ from nodes.postgres.catalog.scripts import (
     EntryScripts,
     drop_keyword,
     literal_list,
+    needs_stubs,
     order_sql,
+    with_stubs,
     without_domain_checks,
 )
 from nodes.postgres.catalog.vacuum import Vacuum
@@ -213,7 +215,7 @@ class EmbeddedDatabase:
             if self._loaded[name].kind not in (EntryKind.INDEX, EntryKind.FOREIGN_KEY, EntryKind.TRIGGER)
         ]
         script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
-        if any(loaded.kind in ROUTINES for loaded in drops):
+        if drops and entries.has_code:  # the body of a function may name any of them
             script.append("CALL txstore_forget_inlined()")
         # The drops may take several transactions. Their digests (element 0 of the JSON) are cleared first, so that the
         # next worker finishes the job if this one is killed.
@@ -455,9 +457,8 @@ class EmbeddedDatabase:
                 for part in self.entries.parts(entry):
                     add(part, (entry.name,))
 
-        if self.entries.has_code:  # creating an index may already need what the body of its function names
-            absent = [entry for entry in self.with_named(entries) if entry.name not in self._loaded]
-            entries = sorted(absent, key=lambda entry: not routines.needs_no_table(self.entries, entry))
+        if self.entries.has_code:  # opening an index may need what the body of its function names
+            entries = [entry for entry in self.with_named(entries) if entry.name not in self._loaded]
         for entry in entries:
             add(entry, ())
         ordered = [entry for entry in missing.values() if self.needs_loading(entry)]
@@ -530,10 +531,7 @@ class EmbeddedDatabase:
             if foreign_keys
             else []
         )
-        scripts = [
-            without_domain_checks(self.entries, entry, self._sql.adapted(self._sql.creating(self.entries, entry)))
-            for entry in entries
-        ]
+        scripts = list(map(self._loading_sql, entries))
         insert = _insert_sql(loaded)
         # The loader borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}
@@ -547,6 +545,12 @@ class EmbeddedDatabase:
         self._scripts |= {entry.name: entry.script for entry in entries}
         self.objects.unlisted.update(loaded)
         self._forget_descriptions(loaded.values())
+
+    def _loading_sql(self, entry: TableDef) -> str:
+        """Returns the statements that create an entry, whatever has become of its functions and domains."""
+        script = self._sql.adapted(self._sql.creating(self.entries, entry))
+        script = with_stubs(script) if needs_stubs(self.entries, entry) else script
+        return without_domain_checks(self.entries, entry, script)
 
     def hand_over_sql(self, entry: TableDef) -> str:
         """Returns the statements that give a loaded entry its owner and its privileges (privileges.py)."""

@@ -15,10 +15,12 @@ from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keyw
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.introspection import refresh_sql
 from nodes.sql.schema import ROUTINES, EntryKind, ForeignKeyDef, TableDef
+from nodes.sql.text import identifiers_in
 from txstore.protocol import temporary
 from txstore.protocol.quoting import quote_literal
 
 MATERIALIZED = "materialized view"  # the kind by which it is dropped
+UNSTUB_SQL = "CALL txstore_unstub_functions()"
 
 
 class EntryScripts:
@@ -97,6 +99,28 @@ def without_domain_checks(entries: Catalog, entry: TableDef, script: str) -> str
     ):
         return script
     return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
+
+
+def with_stubs(script: str) -> str:
+    """Encloses a script that creates an index, a table or a foreign key again, so that no body of a function matters.
+
+    PostgreSQL accepts a key or a generated column only if its functions are immutable and can be inlined. But it lets
+    them change afterwards, and the definition must still load then.
+    """
+    return f"{stub_sql(script)}; {script}; {UNSTUB_SQL}"
+
+
+def stub_sql(script: str) -> str:
+    """Returns the statement that comes before the script in `with_stubs`."""
+    return f"CALL txstore_stub_functions(ARRAY[{literal_list(sorted(identifiers_in(script)))}]::name[])"
+
+
+def needs_stubs(entries: Catalog, entry: TableDef) -> bool:
+    """Returns whether loading the entry may inline a user's function. A foreign key plans a query of its tables."""
+    if entry.kind == EntryKind.FOREIGN_KEY and entries.has_code:
+        return any(index.calls_routine for table in entries.dependencies(entry) for index in entries.dependents(table))
+    has_generated_column = any(column.is_generated for column in entry.columns)
+    return entry.calls_routine and (entry.kind == EntryKind.INDEX or has_generated_column)
 
 
 def drop_keyword(kind: str) -> str:

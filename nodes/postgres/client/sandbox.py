@@ -153,10 +153,10 @@ class Sandbox:
         )
 
 
-class LoadingSandbox(Sandbox):
-    """A sandbox that lets no code run, for testing whether loading a new definition would call a user's function.
+class FoldingSandbox(Sandbox):
+    """A sandbox that lets no code run, for testing whether the planner would call a user's function in a definition.
 
-    If such a function failed while the definition is loaded, nobody could query the catalogs or drop the object.
+    It would do that for our own queries of the table too, and so with our rights.
     """
 
     def _on_query(self, tree: str, stack: str) -> str:

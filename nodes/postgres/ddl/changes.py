@@ -27,7 +27,8 @@ from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
-from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
+from nodes.postgres.catalog.scripts import UNSTUB_SQL, stub_sql
+from nodes.postgres.client.sandbox import FoldingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
 from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
@@ -101,6 +102,7 @@ from txstore.protocol.requests import TimeSettings
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 _DEFINES_CODE = frozenset((*ROUTINES, "routine"))  # with these keywords, DDL may define a routine
+_MAY_INLINE = re.compile(r"CREATE (TABLE|INDEX|UNIQUE INDEX) |ALTER TABLE .* ADD CONSTRAINT ", re.S)  # as printed
 
 # Objects from the id 16384 on are those of users. `_MEMBERS` names the objects that extensions have created.
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
@@ -325,7 +327,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if replaces_time_input:
             database.connection.run(time_input.REPLACE_SQL)
         for number, sql in enumerate(self.request.statements):
-            stmt = run_ddl(database, number, sql, self.request.times)
+            with self._restoring(database, [sql]):
+                stmt = run_ddl(database, number, sql, self.request.times)
             previous = objects
             objects = database.objects.read(ids)
             if stmt.name_list is not None:  # the statement has SHARD BY
@@ -342,14 +345,26 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         examined = frozenset([entry.name for entry in inlining])
         if database.connection.is_watched and not is_restore:
-            _refuse_code_in_loading(
+            _refuse_constant_calls(
                 database, [id for id, obj in after.items() if obj != before.get(id) or obj.name in examined]
             )
         if keys := ",".join(
             [id for id, obj in after.items() if obj.kind == EntryKind.FOREIGN_KEY and obj != before.get(id)]
         ):
-            database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
+            with self._restoring(database, self.request.statements):
+                database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         return DryRun(self.request.statements, before, after, shard_by, is_restore, examined)
+
+    @contextmanager
+    def _restoring(self, database: EmbeddedDatabase, statements: list[str]) -> Iterator[None]:
+        """Encloses work on these statements. Those of a restore get stubs, as in loading (catalog/scripts.py)."""
+        is_restoring_code = self.request.is_restore and database.connection.is_watched
+        scripts = list(filter(_MAY_INLINE.match, statements)) if is_restoring_code else []
+        if scripts:
+            database.connection.run(stub_sql("; ".join(scripts)))
+        yield
+        if scripts:
+            database.connection.run(UNSTUB_SQL)
 
 
 def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
@@ -389,11 +404,11 @@ def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None
         raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
 
 
-def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
-    """Raises NotSupported if loading one of these objects would call a user's function, because its arguments are
-    constants.
+def _refuse_constant_calls(database: EmbeddedDatabase, ids: list[str]) -> None:
+    """Raises NotSupported if planning a query of one of these objects would call a user's function, because its
+    arguments are constants.
     """
-    database.connection.sandbox = LoadingSandbox()
+    database.connection.sandbox = FoldingSandbox()
     try:
         with reading_printed_texts():
             database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")

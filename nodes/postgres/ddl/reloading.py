@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import script_with_calls
-from nodes.postgres.catalog.scripts import drop_keyword, may_check_domains
+from nodes.postgres.catalog.scripts import drop_keyword, may_check_domains, with_stubs
 from nodes.postgres.loader import suspend_rules_sql
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.introspection import PgObject
@@ -99,7 +99,8 @@ def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
         return _Trial(obj.script.replace("CREATE", "CREATE OR REPLACE", 1), f"{name}::regclass")
     if obj.kind == EntryKind.INDEX and (obj.tree or obj.condition_tree):
         table = objects[obj.dependency_names[0]]
-        return _Trial(f"CREATE INDEX ON {table.sql_name} {obj.using}", "(SELECT max(indexrelid) FROM pg_index)")
+        script = f"CREATE INDEX ON {table.sql_name} {obj.using}"
+        return _Trial(with_stubs(script), "(SELECT max(indexrelid) FROM pg_index)")
     if obj.kind == EntryKind.TRIGGER:
         return _Trial(f"DROP TRIGGER {obj.sql_name}; {obj.script}", "(SELECT max(oid) FROM pg_trigger)")
     if obj.kind == EntryKind.STATISTICS:
@@ -135,6 +136,7 @@ def _trial_of_table(table: PgObject) -> _Trial | None:
     elif checks or any(column.tree for column in table.columns):
         columns = [column.sql if column.tree else f"{quote(column.name)} {column.declared}" for column in table.columns]
         script = f"CREATE TABLE {name} ({', '.join(columns + checks)})"
+        script = with_stubs(script) if any(column.is_generated for column in table.columns) else script
     else:
         return None
     return _Trial(f"CREATE SCHEMA {SCRATCH_SCHEMA}; {script}", f"{quote_literal(name)}::regclass")

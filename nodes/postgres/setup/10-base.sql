@@ -587,10 +587,11 @@ CREATE FUNCTION pg_catalog.txstore_fingerprint(fields record) RETURNS text IMMUT
 -- A second one keeps the keys unique. If these are too long themselves, the engine does that, but ON CONFLICT fails.
 CREATE PROCEDURE pg_catalog.txstore_substitute(index pg_index, resolves_conflicts bool) LANGUAGE plpgsql AS $$
 DECLARE script text := pg_get_indexdef(index.indexrelid); condition text := pg_get_expr(index.indpred, index.indrelid);
-    present jsonb; fingerprint text := (
+    indexed name := relname FROM pg_class WHERE oid = index.indrelid; present jsonb; fingerprint text := (
         SELECT format('txstore_fingerprint(ROW(%s))', string_agg(quote_ident(attname), ', '))
         FROM pg_attribute WHERE attrelid = index.indrelid AND attnum IN (SELECT txstore_indexed(index))); BEGIN
     EXECUTE format('SELECT jsonb_object_agg(%s, true) FROM %s', fingerprint, index.indrelid::regclass) INTO present;
+    CALL txstore_stub_functions(ARRAY[indexed], keeps_bodies => true);
     EXECUTE format('ALTER INDEX %s RENAME TO txstore_%s', index.indexrelid::regclass, index.indexrelid);
     script := left(script, length(script) - coalesce(length(' WHERE ' || condition), 0));
     EXECUTE format('%s WHERE CASE WHEN NOT %L::jsonb ? %s THEN %s END',
@@ -606,6 +607,7 @@ DECLARE script text := pg_get_indexdef(index.indexrelid); condition text := pg_g
         IF resolves_conflicts OR EXISTS (SELECT FROM pg_attribute JOIN pg_type AS t ON t.oid = atttypid
             WHERE attrelid = index.indexrelid AND typcategory NOT IN ('N', 'S', 'D', 'B', 'E')) THEN RAISE; END IF;
     END; END IF;
+    CALL txstore_unstub_functions();
 END $$;
 
 -- Returns whether an index may refuse a value, because it computes something or holds values of any length. The length
@@ -759,12 +761,11 @@ CREATE FUNCTION pg_catalog.txstore_has_domain_constant(tree text) RETURNS bool S
 END $$;
 
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
--- The CASE keeps the planner from calling a user's function.
+-- The CASE keeps the planner from calling a user's function, and so does reading no table, whose indexes it would open.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
-    EXECUTE format('SELECT pg_typeof((SELECT CASE WHEN false THEN %s END FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
-        (SELECT CASE WHEN relispopulated THEN oid::regclass::text  -- an unfilled materialized view cannot be read
-            ELSE format('unnest(NULL::%s[]) AS %I', reltype::regtype, relname) END
-        FROM pg_index JOIN pg_class ON oid = indrelid WHERE indexrelid = id)) INTO type;
+    EXECUTE (SELECT format('SELECT pg_typeof((SELECT CASE WHEN false THEN %s END FROM unnest(NULL::%s[]) AS %I LIMIT 0))',
+            pg_get_indexdef(id, n, false), reltype::regtype, relname)
+        FROM pg_index JOIN pg_class ON oid = indrelid WHERE indexrelid = id) INTO type;
 END $$;
 
 -- Returns the ids of the objects that must exist before this one.

@@ -1,4 +1,4 @@
--- Computes the keys of the indexes that call users' routines (`prepare_keys_sql` in loader.py). No user can call these.
+-- Loads the indexes that call users' routines, and computes their keys (`prepare_keys_sql` in loader.py). No user can call these.
 
 -- The rows that we load have the transaction's own id as their xmin. Code runs after a savepoint, so its rows have another.
 CREATE PROCEDURE pg_catalog.txstore_prepare_keys(times text[], skips_loaded bool) SECURITY DEFINER LANGUAGE plpgsql
@@ -36,5 +36,27 @@ END $$;
 -- them now, and again at a rollback.
 CREATE PROCEDURE pg_catalog.txstore_forget_inlined() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
-    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE coalesce(indexprs, indpred) IS NOT NULL);
+    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE concat(indexprs, indpred) ~ ':funcid \d{5}');
+END $$;
+
+-- Declares the users' functions with these names immutable, and those in the indexes of tables with these names
+-- (`with_stubs` in catalog/scripts.py). On a Unix socket, their new body returns NULL. The idle `probin` keeps the original.
+CREATE PROCEDURE pg_catalog.txstore_stub_functions(names name[], keeps_bodies bool DEFAULT false) SECURITY DEFINER
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    WITH RECURSIVE needed (id) AS (
+        SELECT oid FROM pg_proc WHERE proname = ANY(names) AND oid >= 16384
+        UNION SELECT indexrelid FROM pg_index JOIN pg_class ON oid = indrelid WHERE relname = ANY(names)
+        UNION SELECT refobjid FROM needed JOIN pg_depend  -- also the defaults of parameters
+            ON classid IN ('pg_class'::regclass, 'pg_proc'::regclass) AND objid = id AND refclassid = 'pg_proc'::regclass)
+    UPDATE pg_proc SET probin = jsonb_build_array(provolatile, prolang, prosrc), provolatile = 'i',
+        prolang = CASE WHEN keeps_bodies THEN prolang ELSE (SELECT oid FROM pg_language WHERE lanname = 'internal') END,
+        prosrc = CASE WHEN keeps_bodies THEN prosrc ELSE 'inet_client_addr' END
+    WHERE oid = ANY(ARRAY(TABLE needed)) AND prokind = 'f' AND probin IS NULL AND (provolatile <> 'i' OR NOT keeps_bodies);
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_unstub_functions() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    UPDATE pg_proc SET provolatile = probin::jsonb ->> 0, prolang = (probin::jsonb ->> 1)::oid, prosrc = probin::jsonb ->> 2,
+        probin = NULL WHERE oid >= 16384 AND starts_with(probin, '[');
+    IF FOUND THEN CALL txstore_forget_inlined(); END IF;
 END $$;

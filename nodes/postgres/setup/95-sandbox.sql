@@ -14,22 +14,35 @@ CREATE PROCEDURE pg_catalog.txstore_disable_routine(id regprocedure) SECURITY DE
         prosrc = 'BEGIN RAISE feature_not_supported USING MESSAGE = ''a function of a user in the table cache''; END'
     WHERE oid = id AND prokind <> 'a' $$;
 
--- Simplifies the expressions of these indexes, and the generated columns of these tables, as loading them will.
+-- Simplifies the expressions of these indexes, and the generated columns of these tables, as our own queries will. The
+-- caller watches whether code runs. A body that cannot be inlined is no obstacle, because it fails only those queries.
+-- The CHECK of a domain could fail here and pass there, so each expression is also tried without these.
 CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql AS $$
-DECLARE target regclass; items text; BEGIN
-    FOR target, items IN SELECT indrelid, concat_ws(', ', pg_get_expr(indexprs, indrelid), pg_get_expr(indpred, indrelid))
-            FROM pg_index WHERE indexrelid = ANY(ids) AND coalesce(indexprs, indpred) IS NOT NULL
-                AND NOT txstore_has_domain_constant(concat(indexprs, indpred))
-        UNION ALL SELECT adrelid, pg_get_expr(adbin, adrelid) FROM pg_attrdef
-            JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = ANY(ids) AND attgenerated <> ''
-                AND NOT txstore_has_domain_constant(adbin)
+DECLARE target regclass; item text; checks_domains bool; BEGIN
+    FOR target, item, checks_domains IN SELECT relation, expression, checks FROM (
+            SELECT indrelid, pg_get_indexdef(indexrelid, n, false), indexprs FROM pg_index, generate_series(1, indnkeyatts) AS n
+                WHERE indexrelid = ANY(ids) AND indkey[n - 1] = 0
+            UNION ALL SELECT indrelid, pg_get_expr(indpred, indrelid), indpred FROM pg_index WHERE indexrelid = ANY(ids)
+            UNION ALL SELECT adrelid, pg_get_expr(adbin, adrelid), adbin FROM pg_attrdef
+                JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = ANY(ids) AND attgenerated <> ''
+        ) AS items (relation, expression, tree), (VALUES (true), (false)) AS tries (checks)
+        WHERE tree::text ~ ':funcid \d{5}' AND (checks OR txstore_rules('{}', '{}') <> '{}')
     LOOP
-        DISCARD PLANS;
         BEGIN  -- a user's function may run here, so this block has a role without privileges, and is undone
             CALL txstore_reset_privileges();
-            EXECUTE format('GRANT SELECT ON %s TO txstore_login', target);
+            CALL txstore_suspend(txstore_rules('{}', '{}'));
+            EXECUTE format('CREATE SCHEMA txstore_folding;
+                CREATE VIEW txstore_folding.item AS SELECT pg_catalog.num_nulls(%s) FROM %s;
+                GRANT USAGE ON SCHEMA txstore_folding TO txstore_login; GRANT SELECT ON txstore_folding.item TO txstore_login',
+                item, target);
+            IF checks_domains THEN CALL txstore_resume_constraints(); END IF;
             CALL txstore_become('txstore_login');
-            EXECUTE format('EXPLAIN SELECT %s FROM %s', items, target);
+            DISCARD PLANS;
+            BEGIN
+                EXECUTE 'EXPLAIN TABLE txstore_folding.item';
+            EXCEPTION WHEN insufficient_privilege OR insufficient_resources OR program_limit_exceeded THEN RAISE;
+                WHEN OTHERS THEN
+            END;
             RAISE no_data_found;
         EXCEPTION WHEN no_data_found THEN END;
     END LOOP;

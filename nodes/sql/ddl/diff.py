@@ -11,7 +11,7 @@ an entry, and of its rows on the shards. A column has a *number* in PostgreSQL, 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple
 
@@ -36,16 +36,7 @@ _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
-# A function that an index inlines cannot rely on objects of these kinds.
-NEVER_COMPUTED_WITH = (
-    EntryKind.TABLE,
-    EntryKind.VIEW,
-    EntryKind.INDEX,
-    EntryKind.SEQUENCE,
-    EntryKind.FOREIGN_KEY,
-    EntryKind.TRIGGER,
-    EntryKind.STATISTICS,
-)
+RELATIONS = (EntryKind.TABLE, EntryKind.VIEW, EntryKind.INDEX, EntryKind.SEQUENCE)
 _WHOLE_ROW = " :varattno 0 "  # in a printed tree, the column with the number 0 is the whole row
 
 MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
@@ -137,40 +128,39 @@ class SchemaDiff:
 
     def _require_callers(self, examined: frozenset[str]) -> None:
         """Raises NeedsCallers unless the dry run has `examined` each index and table whose definition may inline a
-        changed object, and so may not load any more. Raises NotSupported if one needs a table that it does not record.
+        changed object, and so may get a call with only constants (nodes/postgres/ddl/changes.py).
         """
-        entries = self._entries
-        if not entries.has_code and not any(obj.body for obj in self.after.values()):
-            return
-        changed = self._changed_for_inlining()
-        defined = [] if self._is_restore else [entry for entry in self.new.values() if entry.name in self._altered]
-        if not changed and not any(entry.calls_routine for entry in defined):
-            return
-        replaced = {entry.name for entry in self.old.values()}
-        kept = [entry for entry in entries.by_name.values() if entry.name not in replaced]
-        remaining = Catalog(0, [*kept, *self.new.values()])
-        remaining.database = entries.database
-        former = {self.new[id].name: entry for id, entry in self.old.items() if id in self.new}
-        existing = [entry for entry in [*kept, *former.values()] if entry.calls_routine and entry.script]
-        new_names = {entry.name: name for name, entry in former.items()}
-        callers = []
-        for old in existing if changed else ():
-            new = remaining.by_name[new_names.get(old.name, old.name)]
-            inlined = routines.inlined_by(entries, [old]) + routines.inlined_by(remaining, [new])
-            if not changed.isdisjoint([entry.name for entry in inlined]):
-                callers.append(old)
-                defined.append(new)
-        for caller in callers:
-            if caller.job_id:
-                raise NotSupported("changing a function while an index that calls it is being built: try later")
-            if self._is_restore:
+        missing = []
+        for caller, changed in self._inlined_changes():
+            if not (caller.job_id or self._is_restore):
+                missing += [] if caller.name in examined else [caller]
+            elif any(entry.kind not in RELATIONS for entry in changed):
+                if caller.job_id:
+                    raise NotSupported("changing a function while an index that calls it is being built: try later")
                 raise NotSupported(f"changing a function that {caller.sql_name} uses: drop that first")
-        if missing := [caller for caller in callers if caller.name not in examined]:
+        if missing:
             raise NeedsCallers(missing)
-        for routine in routines.inlined_by(remaining, defined):
-            for relation in routines.unrecorded_relations(remaining, routine):
-                message = f"an index or a generated column with {routine.sql_name}, whose body names"
-                raise NotSupported(f"{message} the {relation.kind} {relation.sql_name}")
+
+    def _inlined_changes(self) -> Iterator[tuple[schema.TableDef, list[schema.TableDef]]]:
+        """Yields the old entry of each remaining index or table that may inline changed objects, and these objects."""
+        entries = self._entries
+        changed = self._changed_for_inlining() if entries.has_code else set()
+        if not changed:
+            return
+        replaced = {entry.name for entry in self.old.values()} | self._unloaded
+        kept = [entry for entry in entries.by_name.values() if entry.name not in replaced]
+        pairs = [(entry, entry) for entry in kept]
+        pairs += [(entry, self.new[id]) for id, entry in self.old.items() if id in self.new]
+        remaining = None
+        for old, new in pairs:
+            is_caller = old.kind in (EntryKind.INDEX, EntryKind.TABLE) and old.calls_routine and old.script
+            if not is_caller or not (inlined := routines.inlined_by(entries, old)):
+                continue
+            if remaining is None:
+                remaining = Catalog(0, [*kept, *self.new.values()])
+                remaining.database = entries.database
+            if used := [entry for entry in inlined + routines.inlined_by(remaining, new) if entry.name in changed]:
+                yield old, used
 
     def _changed_for_inlining(self) -> set[str]:
         """Returns the old and the new names of the changed objects that the body of a function may use.
@@ -180,11 +170,9 @@ class SchemaDiff:
         names = set[str]()
         for id in self.before | self.after:
             versions = [obj for obj in (self.before.get(id), self.after.get(id)) if obj is not None]
-            meanings = {
-                (obj.name, obj.body if self._is_restore else (obj.script, *obj.constraints)) for obj in versions
-            }
+            meanings = {(obj.name, obj.body if self._is_restore else _definition(obj)) for obj in versions}
             is_added = id not in self.before and not self._is_restore
-            if versions[0].kind not in NEVER_COMPUTED_WITH and (is_added or id not in self.after or len(meanings) > 1):
+            if is_added or id not in self.after or len(meanings) > 1:
                 names.update([obj.name for obj in versions])
         return names
 
@@ -573,6 +561,10 @@ def _truncates(statements: Sequence[str]) -> bool:
     if len(kinds) > 1:
         raise NotSupported("TRUNCATE together with other schema changes: send it in a request of its own")
     return kinds == {True}
+
+
+def _definition(obj: PgObject) -> tuple[object, ...]:
+    return obj.script, *obj.constraints, *[column.sql for column in obj.columns]
 
 
 def _unsupported(obj: PgObject | None) -> list[str]:

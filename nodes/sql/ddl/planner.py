@@ -26,7 +26,7 @@ from nodes.sql import keys, routines
 from nodes.sql.binding import placeholders
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import database_def, find_database
-from nodes.sql.ddl.diff import NEVER_COMPUTED_WITH, DryRun, SchemaDiff
+from nodes.sql.ddl.diff import RELATIONS, DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.fragments import Fragment, Revocation
@@ -243,9 +243,10 @@ def _word_locks(catalog: Catalog, defined: Sequence[TableDef], dropped: Sequence
     new = [entry for entry in defined if namespace_of(entry.name) == catalog.namespace]
     old = [entry for entry in replaced if namespace_of(entry.name) == catalog.namespace]
     used = {call.name for entry in new for call in routines.calls_in(entry.script)}
-    for needed in routines.inlined_by(catalog, new):
-        used |= routines.inlined_names(needed)
-    changed = {entry.short_name for entry in new + old if entry.kind not in (*NEVER_COMPUTED_WITH, *SHARED_KINDS)}
+    for caller in [entry for entry in new if entry.kind in (EntryKind.INDEX, EntryKind.TABLE)]:
+        used.update(*map(routines.inlined_names, routines.inlined_by(catalog, caller)))
+    never_called = (*RELATIONS, EntryKind.FOREIGN_KEY, EntryKind.TRIGGER, EntryKind.STATISTICS, *SHARED_KINDS)
+    changed = {entry.short_name for entry in new + old if entry.kind not in never_called}
     return [
         Lock(CATALOG_TABLE, keys.encode([TEXT], [f"{catalog.namespace}{word} (word)"]), mode)
         for words, mode in ((used, LockMode.S), (changed, LockMode.IX))

@@ -35,6 +35,7 @@ LONG_SCRIPTS = (
     "extensions",
     "hidden_dependencies",
     "changed_functions",
+    "inlined_bodies",
     "defining_code",
     "code_variables",
     "code_states",

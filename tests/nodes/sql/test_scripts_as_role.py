@@ -41,6 +41,7 @@ def sessions(admins):
     [
         "explain_analyze",
         "changed_functions",
+        "inlined_bodies",
         "dynamic_sql",
         "defining_code",
         long("code_variables"),

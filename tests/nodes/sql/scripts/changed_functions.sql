@@ -22,11 +22,9 @@ DELETE FROM items WHERE id = 1
 INSERT INTO items VALUES (4, 11)
 INSERT INTO items VALUES (5, 12) -- fails
 DELETE FROM items WHERE id = 3 -- fails
--- The index must still load, without running any code.
+-- Opening the index must run no code.
 CREATE FUNCTION one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 1; END'
 CREATE OR REPLACE FUNCTION inner_key(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT n + public.one()' -- refused
-CREATE OR REPLACE FUNCTION outer_key(n int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END' -- refused
-DROP FUNCTION inner_key -- refused
 SELECT * FROM items
 -- A generated column keeps its values, also for a deferred trigger, and in rows that differ in nothing else.
 CREATE FUNCTION gross(n int) RETURNS int IMMUTABLE RETURN 2 * n
@@ -36,7 +34,6 @@ CREATE OR REPLACE FUNCTION gross(n int) RETURNS int IMMUTABLE RETURN 3 * n
 INSERT INTO bills VALUES (1)
 CREATE OR REPLACE FUNCTION gross(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN n * (4 + (now() IS NULL)::int); END'
 INSERT INTO bills VALUES (1)
-CREATE OR REPLACE FUNCTION gross(n int) RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN n; END' -- refused
 CREATE FUNCTION array_agg(name) RETURNS int RETURN 1
 CREATE FUNCTION note_bill() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO items VALUES (100 + OLD.gross, OLD.gross + 3); RETURN NULL; END $$
 CREATE CONSTRAINT TRIGGER noted AFTER UPDATE OR DELETE ON bills INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note_bill()

@@ -4,7 +4,8 @@ CREATE TYPE graded AS (mark grade)
 CREATE FUNCTION ranked(graded) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT concat(enum_range($1.mark), to_jsonb($1), current_user)'
 CREATE TABLE exams (result graded)
 CREATE INDEX ON exams (ranked(result))
-ALTER TYPE graded RENAME ATTRIBUTE mark TO other -- refused
+ALTER TYPE graded RENAME ATTRIBUTE mark TO other
+ALTER TYPE graded RENAME ATTRIBUTE other TO mark
 CREATE OR REPLACE FUNCTION ranked(graded) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT concat(enum_range(NULL::public.grade), to_jsonb($1), current_user)'
 CREATE UNIQUE INDEX ON exams (ranked(result))
 INSERT INTO exams VALUES ('(a)')

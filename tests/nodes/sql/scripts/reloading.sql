@@ -12,23 +12,26 @@ CREATE TYPE tools.mood AS ENUM ('Sad', 'glad')
 CREATE FUNCTION tools.same(a TEXT) RETURNS TEXT IMMUTABLE RETURN a
 CREATE FUNCTION plain(TEXT) RETURNS TEXT IMMUTABLE LANGUAGE sql AS $$SELECT tools.same(public.unaccent('public.unaccent', $1)) || 'Sad'::tools.mood$$
 CREATE INDEX plainly ON t (plain(w))
-DROP EXTENSION unaccent -- refused
-DROP TYPE tools.mood -- refused
-ALTER SCHEMA tools RENAME TO others -- refused
-ALTER TYPE tools.mood RENAME VALUE 'Sad' TO 'blue' -- refused
+ALTER SCHEMA tools RENAME TO others
+ALTER SCHEMA others RENAME TO tools
+ALTER TYPE tools.mood RENAME VALUE 'Sad' TO 'blue'
+ALTER TYPE tools.mood RENAME VALUE 'blue' TO 'Sad'
 ALTER TYPE tools.mood RENAME VALUE 'glad' TO 'happy'
-CREATE FUNCTION tools.same(a TEXT, b INT DEFAULT 0) RETURNS TEXT RETURN a -- refused
+CREATE FUNCTION tools.same(a TEXT, b INT DEFAULT 0) RETURNS TEXT RETURN a
+DROP FUNCTION tools.same(TEXT, INT)
 CREATE FUNCTION field(t) RETURNS INT IMMUTABLE LANGUAGE sql AS $$SELECT $1.a$$
 CREATE INDEX ON t (id) WHERE field(t) > 0
-ALTER TABLE t RENAME a TO b -- refused
+ALTER TABLE t RENAME a TO b
+ALTER TABLE t RENAME b TO a
 CREATE FUNCTION tools.again(a TEXT) RETURNS TEXT IMMUTABLE SET search_path = tools LANGUAGE plpgsql AS $$BEGIN RETURN same(a); END$$
 CREATE TABLE g (a TEXT, b TEXT GENERATED ALWAYS AS (a || tools.again('a')) STORED) -- refused
 CREATE INDEX ON t (a) WHERE a > plus(1) -- refused
 CREATE TABLE g (a TEXT, b TEXT GENERATED ALWAYS AS (tools.again(a)) STORED)
 INSERT INTO g VALUES ('x')
 SELECT rank() OVER (), * FROM g
-DROP INDEX plainly
 DROP EXTENSION unaccent
+DROP TYPE tools.mood
+DROP INDEX plainly
 -- Dropping a type costs a new connection, which has not used the extension yet.
 CREATE EXTENSION pg_trgm
 CREATE FUNCTION strictly() RETURNS INT SET pg_trgm.similarity_threshold = 0.5 RETURN 1

@@ -23,15 +23,16 @@ SELECT sqrt(id) FROM leaves
 SELECT cbrt(id) FROM leaves
 DO $$ BEGIN CREATE FUNCTION cbrt(INT) RETURNS INT RETURN 8; CREATE FUNCTION sin(INT) RETURNS INT RETURN 9; UPDATE leaves SET id = abs(id); END $$
 SELECT cbrt(id) FROM leaves
--- An index keeps what the body of its function needs.
+-- An index outlives changes of what the body of its function needs.
 CREATE FUNCTION by_row(a INT) RETURNS INT IMMUTABLE LANGUAGE sql AS $$SELECT (ROW(a, a)::public.tree).parent$$
-CREATE INDEX ON leaves (by_row(id)) -- refused
+CREATE INDEX ON leaves (by_row(id))
 CREATE TYPE pair AS (one INT, two INT)
 CREATE FUNCTION is_small(a INT) RETURNS BOOL IMMUTABLE RETURN a < 9
 CREATE DOMAIN small AS INT CHECK (is_small(VALUE))
 CREATE FUNCTION by_pair(a INT) RETURNS INT IMMUTABLE LANGUAGE sql AS $$SELECT (ROW(a, a)::public.pair).one::public.small$$
 CREATE INDEX ON leaves (by_pair(id))
-ALTER TYPE pair RENAME ATTRIBUTE one TO first -- refused
+ALTER TYPE pair RENAME ATTRIBUTE one TO first
+ALTER TYPE pair RENAME ATTRIBUTE first TO one
 ALTER TYPE pair RENAME ATTRIBUTE two TO second
 CREATE OR REPLACE FUNCTION is_small(a INT) RETURNS BOOL IMMUTABLE RETURN a < 99
 SELECT rank() OVER (), * FROM leaves
