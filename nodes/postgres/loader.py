@@ -401,10 +401,23 @@ def select_all_sql(table: TableDef, index_defs: Sequence[TableDef], clauses: str
 def _select_from(table: TableDef, index_defs: tuple[TableDef, ...]) -> str:
     items = selected_items(table, ())
     for index in index_defs:
-        items += map(_as_writer, _key_items(index)) if index.calls_routine else _key_items(index)
+        keys = [_with_unchecked_constants(item, indexes.detail_of(index).checked_types) for item in _key_items(index)]
+        items += map(_as_writer, keys) if index.calls_routine else keys
     if any(map(_may_run_code, index_defs)):
         items = _computed_as_owner(table, items)
     return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+
+
+def _with_unchecked_constants(item: str, checked_types: tuple[str, ...]) -> str:
+    """Returns an item whose constants of these types are read without the CHECKs of their domains. These would run with
+    our rights, and may refuse them by now.
+    """
+    for token in reversed(tokenize(item) if checked_types else []):
+        for type in checked_types if token.text[0] == "'" else ():
+            if cast := re.match(rf'::{re.escape(type)}(?![\w$".\[])', item[token.end :]):
+                call = f"txstore_constant({item[token.start : token.end]}, NULL::{type})"
+                item = item[: token.start] + call + item[token.end + cast.end() :]
+    return item
 
 
 def _as_writer(item: str) -> str:

@@ -181,7 +181,7 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     conjuncts in the engine's dialect are `conjuncts`. Unless it `is_lossless`, different values may have the same key,
     such as a hash. An exclusion constraint is a unique index over its equality columns that is not lossless: only rows
     with the same key can conflict, and PostgreSQL decides whether they do. An inverted index has no keys that
-    could be lost or compared, only tokens.
+    could be lost or compared, only tokens. `checked_types` are those of its constant arrays and records with a domain.
     """
 
     keys: tuple[IndexKey, ...] = ()
@@ -194,6 +194,7 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     conjuncts: tuple[str, ...] = ()
     is_primary: bool = False
     is_exclusion: bool = False
+    checked_types: tuple[str, ...] = ()
 
 
 class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):

@@ -46,7 +46,6 @@ class ObjectIndex:
         self._objects: ObjectNames = {}  # what `by_id` has listed so far
         self._ids_by_name: dict[str, dict[str, int]] = {}  # each id with its place in the order of listing
         self._listed_count = 0
-        self.has_listed_domain = False
         self._newest_id = 0  # among the objects, apart from the renumbered ones
         self.is_outdated = True  # something was loaded or dropped since the last listing
         self.unlisted: set[str] = set()  # the names of loaded entries that `by_id` may not have seen
@@ -70,7 +69,6 @@ class ObjectIndex:
         self._listed_count += 1
         for name in added.lookup_names:
             self._ids_by_name.setdefault(name, {})[id] = self._listed_count
-        self.has_listed_domain |= added.kind == EntryKind.DOMAIN
         if self._newest_id < int(id) < FIRST_TYPE_ID:
             self._newest_id = int(id)
 

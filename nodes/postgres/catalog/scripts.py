@@ -98,6 +98,10 @@ def without_domain_checks(entries: Catalog, entry: TableDef, script: str) -> str
         needed.kind != EntryKind.DOMAIN for needed in closure([entry], entries.dependencies)
     ):
         return script
+    return with_suspended_domains(script)
+
+
+def with_suspended_domains(script: str) -> str:
     return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
 
 

@@ -310,7 +310,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         leaves the transaction open for the caller to roll back.
         """
         database.connection.warnings = []
-        existing = objects = database.objects.by_id()
+        objects = database.objects.by_id()
         ids = database.objects.ids_of(names)
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
         before = describe_before(database, ids)
@@ -337,8 +337,6 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 }
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        elif database.objects.has_listed_domain or EntryKind.DOMAIN in [obj.kind for obj in objects.values()]:
-            _refuse_domain_constants(database, [id for id in objects if id in before or id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
         old_names = {obj.name for obj in before.values()}
@@ -391,17 +389,6 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
 
 def _creation_in(sql: str) -> Creation:
     return read_creation(text.read(sql, ParameterStyle.NUMBERED))
-
-
-def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None:
-    """Raises NotSupported if the key of one of these indexes has a constant array or record with a domain in it.
-
-    `txstore_describe` refuses such constants too. But that is too late for keys, because describing a key makes
-    PostgreSQL read its text again, which runs the domain's constraints.
-    """
-    query = f"SELECT 1 FROM pg_index WHERE indexrelid = ANY('{{{','.join(ids)}}}')"
-    if database.connection.rows(f"{query} AND txstore_has_domain_constant(indexprs)"):
-        raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
 
 
 def _refuse_constant_calls(database: EmbeddedDatabase, ids: list[str]) -> None:

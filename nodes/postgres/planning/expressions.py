@@ -31,9 +31,9 @@ class EmbeddedExpressions:
 
         It returns None if that would run a user's code, or if the condition is no plain filter.
         """
-        if index.calls_routine or index.name in self._database.broken:
-            return None
         detail = indexes.detail_of(index)
+        if index.calls_routine or detail.checked_types or index.name in self._database.broken:
+            return None
         keys = ", ".join([key.tokens.indexed for key in detail.keys if key.tokens is not None])
         try:
             scan = self._plan_of(f"SELECT {keys} FROM {table.sql_name} WHERE {detail.condition or 'true'}")["planTree"]

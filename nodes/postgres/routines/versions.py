@@ -10,6 +10,7 @@ from typing import NamedTuple, cast
 
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.scripts import with_suspended_domains
 from nodes.postgres.catalog.version_checks import add_sql
 from nodes.postgres.client.connection import Result
 from nodes.sql import routines
@@ -24,6 +25,7 @@ class _Check(NamedTuple):
 
     condition: str
     may_stay: bool
+    has_checked_constant: bool  # see `IndexDef.checked_types`
 
 
 def install_checks(database: EmbeddedDatabase, plan: GatherPlan, may_read_catalogs: bool) -> list[str]:
@@ -42,7 +44,8 @@ def install_checks(database: EmbeddedDatabase, plan: GatherPlan, may_read_catalo
         if check.may_stay and not may_read_catalogs:
             kept[table.sql_name] = check.condition
         else:
-            script.append(loader.as_table(table, add_sql(table.sql_name, check.condition)))
+            adding = loader.as_table(table, add_sql(table.sql_name, check.condition))
+            script.append(with_suspended_domains(adding) if check.has_checked_constant else adding)
     database.version_checks.keep(kept)
     database.vacuum.count_dead_entries(len(script))
     return script
@@ -54,8 +57,10 @@ def _check_of(database: EmbeddedDatabase, plan: GatherPlan, at: int) -> _Check:
     condition = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
     # The condition computes the keys of all indexes. No other task may get one that is unfinished, or may call code.
     calls_code = routines.has_index_with_code(database.entries, stored.table)
-    has_special_index = calls_code or any(index.job_id for index in stored.indexes)
-    return _Check(condition, may_stay=not (has_special_index or stored.table.is_materialized_view))
+    has_checked_constant = any(detail_of(index).checked_types for index in stored.indexes)
+    has_special_index = calls_code or has_checked_constant or any(index.job_id for index in stored.indexes)
+    may_stay = not (has_special_index or stored.table.is_materialized_view)
+    return _Check(condition, may_stay, has_checked_constant)
 
 
 def parse_versions(plan: GatherPlan, at: int, reported: list[tuple[str, str]]) -> list[loader.FetchedRow]:

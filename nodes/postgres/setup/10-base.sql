@@ -749,23 +749,41 @@ CREATE FUNCTION pg_catalog.txstore_enum(id regtype) RETURNS text STABLE LANGUAGE
             '' ORDER BY depth, place DESC))
     FROM labels AS added WHERE depth > 0 OR place <= 0); END $$;
 
--- Returns whether a tree has a constant array or record with a domain in it. Reading its text runs the CHECK of that
--- domain, before our statement can take the role of the owner.
-CREATE FUNCTION pg_catalog.txstore_has_domain_constant(tree text) RETURNS bool STABLE LANGUAGE plpgsql AS $$ BEGIN
-    IF tree !~ ':consttype \d{5}' THEN RETURN false; END IF;
-    RETURN EXISTS (WITH RECURSIVE parts (id) AS (
-            SELECT type[1]::oid FROM regexp_matches(tree, ':consttype (\d{5,}) [^}]*:constisnull false', 'g') AS type
-            UNION SELECT unnest(typelem || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid))
+-- Returns the types of a tree's constant arrays and records that have a domain in them. Reading the text of such a
+-- constant runs the CHECK of that domain, before our statement can take the role of the owner.
+CREATE FUNCTION pg_catalog.txstore_checked_types(tree text) RETURNS text[] STABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF tree !~ ':consttype \d{5}' THEN RETURN '{}'; END IF;
+    RETURN ARRAY(WITH RECURSIVE parts (whole, id) AS (
+            SELECT type[1]::oid, type[1]::oid FROM regexp_matches(tree, ':consttype (\d{5,}) [^}]*:constisnull false', 'g') AS type
+            UNION SELECT whole, unnest(typelem || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid))
             FROM parts JOIN pg_type ON oid = id)
-        SELECT FROM parts JOIN pg_type ON oid = id WHERE typtype = 'd');
+        SELECT DISTINCT whole::regtype::text FROM parts JOIN pg_type ON oid = id WHERE typtype = 'd' ORDER BY 1);
+END $$;
+
+-- Lets all domains of users take any value, until the rollback. Unlike a procedure, any function may call it.
+CREATE FUNCTION pg_catalog.txstore_suspend_domains() RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE rules oid[] := txstore_rules('{}', '{}'); BEGIN CALL txstore_suspend(rules); END $$;
+
+-- Reads such a constant without these CHECKs. Its `type` is a NULL. The planner calls it, once for a query.
+CREATE FUNCTION pg_catalog.txstore_constant(value text, type anyelement) RETURNS anyelement IMMUTABLE LANGUAGE plpgsql
+    SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
+    PERFORM pg_catalog.txstore_suspend_domains();
+    type := value;
+    RAISE no_data_found;
+EXCEPTION WHEN no_data_found THEN RETURN type;
 END $$;
 
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
 -- The CASE keeps the planner from calling a user's function, and so does reading no table, whose indexes it would open.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF txstore_checked_types((SELECT concat(indexprs) FROM pg_index WHERE indexrelid = id)) <> '{}' THEN
+        PERFORM txstore_suspend_domains();
+    END IF;
     EXECUTE (SELECT format('SELECT pg_typeof((SELECT CASE WHEN false THEN %s END FROM unnest(NULL::%s[]) AS %I LIMIT 0))',
             pg_get_indexdef(id, n, false), reltype::regtype, relname)
         FROM pg_index JOIN pg_class ON oid = indrelid WHERE indexrelid = id) INTO type;
+    RAISE no_data_found;
+EXCEPTION WHEN no_data_found THEN
 END $$;
 
 -- Returns the ids of the objects that must exist before this one.
@@ -807,9 +825,6 @@ IF kind = 'table' THEN RETURN (
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             WHEN EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND adbin::text ~ ':varattno -')
                 THEN 'the system column tableoid in a generated column'
-            WHEN txstore_has_domain_constant((SELECT concat(string_agg(adbin, '')) FROM pg_attrdef JOIN pg_attribute
-                    ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = id AND attgenerated <> ''))
-                THEN 'a constant array or record with a domain in a generated column: write ARRAY[…] or ROW(…)'
             WHEN EXISTS (SELECT FROM pg_constraint
                 WHERE conrelid = id AND conbin::text ~ ':varattno -[^}]*}(?! :resulttype 2205 )')
                 THEN 'the system column tableoid in a CHECK: drop that CHECK, or write tableoid::regclass'
@@ -836,14 +851,12 @@ ELSIF kind = 'index' THEN RETURN (
         'refused', CASE WHEN (indisunique OR indisexclusion) AND EXISTS (SELECT FROM pg_attribute JOIN pg_opclass AS o ON o.oid = indclass[attnum - 1]
                 WHERE attrelid = id AND opcintype = 'bpchar'::regtype AND pg_basetype(atttypid) <> opcintype)
                 THEN 'a unique index that compares text by an operator class of CHAR: index rtrim(column) instead'
-            WHEN txstore_has_domain_constant(concat(indexprs, indpred))
-                THEN 'a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)'
             ELSE '' END,
         'is_exclusion', indisexclusion, 'file', CASE WHEN concat(indexprs, indpred) ~ ':funcid \d{5}'
             THEN (SELECT relfilenode::int8 FROM pg_class WHERE oid = id) ELSE 0 END,
         'is_unique', indisunique OR indisexclusion, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
         'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
-        'condition', coalesce(pg_get_expr(indpred, indrelid), ''),
+        'condition', coalesce(pg_get_expr(indpred, indrelid), ''), 'checked_types', txstore_checked_types(concat(indexprs, indpred)),
         'using', CASE WHEN indisprimary OR txstore_index_validates(pg_index)
             THEN regexp_replace(pg_get_indexdef(id), '^CREATE (UNIQUE )?INDEX (([^ "]|"[^"]*")+ ){3}', '') ELSE '' END,
         'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],

@@ -30,7 +30,7 @@ DECLARE target regclass; item text; checks_domains bool; BEGIN
     LOOP
         BEGIN  -- a user's function may run here, so this block has a role without privileges, and is undone
             CALL txstore_reset_privileges();
-            CALL txstore_suspend(txstore_rules('{}', '{}'));
+            PERFORM txstore_suspend_domains();
             EXECUTE format('CREATE SCHEMA txstore_folding;
                 CREATE VIEW txstore_folding.item AS SELECT pg_catalog.num_nulls(%s) FROM %s;
                 GRANT USAGE ON SCHEMA txstore_folding TO txstore_login; GRANT SELECT ON txstore_folding.item TO txstore_login',

@@ -158,6 +158,7 @@ class PgObject(msgspec.Struct):
     tree: str | None = None
     condition: str = ""
     condition_tree: str | None = None
+    checked_types: tuple[str, ...] = ()
     is_unique: bool = False
     is_primary: bool = False
     is_exclusion: bool = False
@@ -362,7 +363,7 @@ def index(
     has_old_keys = existing is not None and existing.has_old_keys
     if obj.keys[0].operator_class:
         token_keys = tuple([_token_key(key, mapped, names) for key in obj.keys])
-        detail = schema.IndexDef(token_keys, tuple(columns), condition=obj.condition)
+        detail = schema.IndexDef(token_keys, tuple(columns), condition=obj.condition, checked_types=obj.checked_types)
         return replace(indexes.laid_out(entry(obj, detail), mapped.table), has_old_keys=has_old_keys)
     remaining = iter(expressions)
     items = [
@@ -375,7 +376,7 @@ def index(
     detail = schema.IndexDef(
         tuple(index_keys), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_lossless, obj.timing,
         obj.condition, tuple([part.sql for part in parts if part]) if all(parts) else (), obj.is_primary,
-        obj.is_exclusion,
+        obj.is_exclusion, obj.checked_types,
     )  # fmt: skip
     stored = indexes.laid_out(entry(obj, detail), mapped.table)
     return replace(stored, key_name=obj.short_name, has_old_keys=has_old_keys)

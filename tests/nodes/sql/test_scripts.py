@@ -36,6 +36,7 @@ LONG_SCRIPTS = (
     "hidden_dependencies",
     "changed_functions",
     "inlined_bodies",
+    "domain_constants",
     "defining_code",
     "code_variables",
     "code_states",

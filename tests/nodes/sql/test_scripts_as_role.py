@@ -41,7 +41,8 @@ def sessions(admins):
     [
         "explain_analyze",
         "changed_functions",
-        "inlined_bodies",
+        long("inlined_bodies"),
+        "domain_constants",
         "dynamic_sql",
         "defining_code",
         long("code_variables"),

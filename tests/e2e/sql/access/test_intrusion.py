@@ -441,17 +441,19 @@ def test_a_new_default_has_the_search_path_also_beside_a_new_sequence(mallory):
         mallory.execute("ALTER TABLE naming ADD id serial, ADD place text DEFAULT current_schema()")
 
 
-def test_the_login_reads_no_constant_that_has_a_domain(mallory):
-    mallory.execute("""SET search_path = mine; CREATE TABLE listed (n int);
+def test_the_login_runs_no_check_of_a_constant_that_has_a_domain(mallory):
+    mallory.execute("""SET search_path = mine; CREATE TABLE listed (n int); INSERT INTO listed VALUES (1);
         CREATE DOMAIN unprivileged int CHECK (NOT pg_has_role('pg_maintain', 'USAGE'));
         CREATE TYPE boxed AS (n unprivileged)""")
     for sql in (
-        "CREATE INDEX ON listed ((n + cardinality('{1}'::unprivileged[])))",
+        "CREATE UNIQUE INDEX ON listed ((n + cardinality('{1}'::unprivileged[])))",
+        "CREATE INDEX ON listed USING gin ((ARRAY[n])) WHERE n > ('(1)'::boxed).n",
         "ALTER TABLE listed ADD more int GENERATED ALWAYS AS (n + cardinality('{(1)}'::boxed[])) STORED",
+        "INSERT INTO listed VALUES (2)",
+        "DO $$ BEGIN INSERT INTO listed VALUES (3); END $$",
     ):
-        with pytest.raises(psycopg.NotSupportedError, match="a constant array or record"):
-            mallory.execute(sql)
-    mallory.execute("CREATE INDEX ON listed ((n + cardinality(ARRAY[1::unprivileged]))); INSERT INTO listed VALUES (1)")
+        mallory.execute(sql)
+    assert mallory.execute("SELECT * FROM listed WHERE ARRAY[n] @> '{3}' AND n > 1").fetchall() == [(3, 4)]
 
 
 @pytest.mark.long
