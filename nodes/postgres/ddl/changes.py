@@ -327,7 +327,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if replaces_time_input:
             database.connection.run(time_input.REPLACE_SQL)
         for number, sql in enumerate(self.request.statements):
-            with self._restoring(database, [sql]):
+            with _stubbing(database, [sql] if is_restore else []):
                 stmt = run_ddl(database, number, sql, self.request.times)
             previous = objects
             objects = database.objects.read(ids)
@@ -349,20 +349,20 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if keys := ",".join(
             [id for id, obj in after.items() if obj.kind == EntryKind.FOREIGN_KEY and obj != before.get(id)]
         ):
-            with self._restoring(database, self.request.statements):
+            with _stubbing(database, self.request.statements if is_restore else []):
                 database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         return DryRun(self.request.statements, before, after, shard_by, is_restore, examined)
 
-    @contextmanager
-    def _restoring(self, database: EmbeddedDatabase, statements: list[str]) -> Iterator[None]:
-        """Encloses work on these statements. Those of a restore get stubs, as in loading (catalog/scripts.py)."""
-        is_restoring_code = self.request.is_restore and database.connection.is_watched
-        scripts = list(filter(_MAY_INLINE.match, statements)) if is_restoring_code else []
-        if scripts:
-            database.connection.run(stub_sql("; ".join(scripts)))
-        yield
-        if scripts:
-            database.connection.run(UNSTUB_SQL)
+
+@contextmanager
+def _stubbing(database: EmbeddedDatabase, statements: list[str]) -> Iterator[None]:
+    """Encloses work on these statements of a restore, which get stubs as in loading (catalog/scripts.py)."""
+    scripts = list(filter(_MAY_INLINE.match, statements)) if database.connection.is_watched else []
+    if scripts:
+        database.connection.run(stub_sql("; ".join(scripts)))
+    yield
+    if scripts:
+        database.connection.run(UNSTUB_SQL)
 
 
 def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
@@ -604,8 +604,10 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 raise
         if replaces_time_input:
             connection.run(time_input.REPLACE_SQL)
+        restores_foreign_keys = self.request.is_restore and bool(table_pass.checks) and not table_pass.indexes
         for number, sql in enumerate(self.request.statements):
-            run_ddl(database, number, sql, self.request.times)
+            with _stubbing(database, [sql] if restores_foreign_keys else []):
+                run_ddl(database, number, sql, self.request.times)
         if table_pass.names is not None:
             times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
             settings = set_sequences_sql(table_pass.sequences, self.seq_states)

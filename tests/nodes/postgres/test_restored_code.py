@@ -11,8 +11,9 @@ from monitoring.server.backups.targets import Target
 from nodes.sql.databases import all_databases, find_database
 from nodes.sql.schema import SYSTEM_TABLE
 from tests.support.backups import back_up, restore_from
+from tests.support.undo import commit, undo
 from tests.support.waiting import eventually
-from txstore.errors import ConstraintViolation
+from txstore.errors import BadRequest, ConstraintViolation
 from txstore.protocol import temporary
 from txstore.protocol.requests import Request, SchemaObject, Statement, StatementContext
 
@@ -57,6 +58,48 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
     # The other database has its grants of that time, but it is closed.
     assert client.in_database("two").execute(may_call).rows == [[True]]
     assert client.execute("SELECT has_database_privilege('public', 'two', 'CONNECT')").rows == [[False]]
+
+
+@pytest.mark.long
+def test_definitions_that_postgresql_could_not_create_again_survive_a_restore_and_a_copy(client, tmp_path):
+    one = client.in_database("one")
+    helper = "CREATE FUNCTION helper(n int) RETURNS int IMMUTABLE RETURN n / 10"
+    for sql in (
+        helper,
+        "CREATE FUNCTION tens(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT public.helper(n)'",
+        "CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 2 * n; END'",
+        "CREATE DOMAIN digit AS int",
+        "CREATE TABLE t (id int PRIMARY KEY, up int REFERENCES t, g int GENERATED ALWAYS AS (twice(tens(id))) STORED)",
+        "CREATE UNIQUE INDEX by_tens ON t (tens(id))",
+        "CREATE UNIQUE INDEX by_up ON t (up) WHERE id <> ALL ('{20}'::digit[])",
+        "ALTER TABLE t ADD EXCLUDE (twice(id) WITH =)",
+        "INSERT INTO t VALUES (10, 10), (20, 10)",
+        "ALTER DOMAIN digit ADD CHECK (VALUE < 10)",
+        "ALTER FUNCTION twice VOLATILE",
+        "DROP FUNCTION helper",
+    ):
+        one.execute(sql, timeout=60)
+    archive = back_up(client, tmp_path)
+    for copy in (
+        lambda: restore_from(client, archive, Target(database="one"), "two"),
+        lambda: client.execute("CREATE DATABASE two TEMPLATE one", timeout=60),
+    ):
+        copy()
+        two = client.in_database("two")
+        with pytest.raises(BadRequest, match=r"public.helper\(integer\) does not exist"):
+            two.execute("INSERT INTO t VALUES (30)", timeout=60)
+        two.execute(helper, timeout=60)
+        assert two.execute("SELECT id, g FROM t ORDER BY id", timeout=60).rows == [[10, 2], [20, 4]]
+        for row, constraint in (("11", "by_tens"), ("30, 10", "by_up"), ("30, 5", "t_up_fkey")):
+            with pytest.raises(ConstraintViolation, match=constraint):
+                two.execute(f"INSERT INTO t VALUES ({row})", timeout=60)
+        assert two.execute("INSERT INTO t VALUES (30, 20) RETURNING g", timeout=60).rows == [[6]]
+        client.execute("DROP DATABASE two", timeout=60)
+    assert restore_from(client, archive, Target(table="t", database="one"), "copy")[:2] == (1, 2)
+    one.execute(helper, timeout=60)
+    undo(client, commit(one, "DELETE FROM t"))
+    with pytest.raises(ConstraintViolation, match="by_up"):
+        one.execute("INSERT INTO t VALUES (30, 10)", timeout=60)
 
 
 @pytest.mark.long
