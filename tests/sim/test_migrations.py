@@ -145,7 +145,8 @@ def test_a_change_with_nothing_to_do_is_true_at_its_commit(stage: Stage) -> None
 
 FUNCTION = "CREATE OR REPLACE FUNCTION {} RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT {}'".format
 CALLS = (FUNCTION("f(a int)", "a"), FUNCTION("g(a int)", "public.f(a)"))
-HASHES = ("CREATE EXTENSION pgcrypto", FUNCTION("h(a int)", "length(public.digest(a::text, ''md5''))"))
+ONE = (*CALLS, FUNCTION("one()", "1"))
+CONSTANT_CALL = FUNCTION("f(a int)", "a + public.one()")  # no index or generated column may inline this
 DOMAINS = ("CREATE DOMAIN d AS int", "CREATE DOMAIN e AS d")
 VIEWS = (
     "CREATE VIEW a AS SELECT 1",
@@ -161,9 +162,8 @@ VIEWS = (
         (DOMAINS, "ALTER DOMAIN d ADD CHECK (VALUE > 0)", "ALTER TABLE t ADD x e DEFAULT -1", "23514"),
         long(VIEWS, "CREATE OR REPLACE VIEW a AS TABLE d", "CREATE OR REPLACE VIEW c AS TABLE b", "0A000"),
         (CALLS, FUNCTION("f(a int)", "1"), "CREATE UNIQUE INDEX ON t (g(id))", "23505"),
-        long(CALLS, "CREATE UNIQUE INDEX ON t (g(id))", "DROP FUNCTION f", "0A000"),
-        long(CALLS, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", "DROP FUNCTION f", "0A000"),
-        long(HASHES, "CREATE INDEX ON t (h(id))", "DROP EXTENSION pgcrypto", "0A000"),
+        long(ONE, "CREATE UNIQUE INDEX ON t (g(id))", CONSTANT_CALL, "0A000"),
+        long(ONE, "ALTER TABLE t ADD x int GENERATED ALWAYS AS (g(id)) STORED", CONSTANT_CALL, "0A000"),
         long(CALLS, "CREATE VIEW v AS SELECT f(1)", FUNCTION("f(a int, b int DEFAULT 0)", "b"), "0A000"),
     ],
 )
