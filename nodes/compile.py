@@ -35,10 +35,12 @@ FOLDERS = (
     "recorders", "replicas", "reports", "runtime", "storage",
 )  # fmt: skip
 SQL_MODULES = (
-    "sql/binding.py", "sql/gather/changes.py", "sql/gather/indexes.py", "sql/gather/rows.py",
-    "sql/inline/evaluation.py", "sql/inline/searches.py", "sql/inline/writes.py", "sql/keys.py", "sql/literals.py",
-    "sql/prepare.py", "sql/time_budget.py", "sql/values/text_format.py",
+    "sql/binding.py", "sql/gather/access_paths.py", "sql/gather/changes.py", "sql/gather/costs.py",
+    "sql/gather/indexes.py", "sql/gather/rows.py", "sql/gather/scan_order.py", "sql/inline/evaluation.py",
+    "sql/inline/searches.py", "sql/inline/writes.py", "sql/keys.py", "sql/literals.py", "sql/prepare.py",
+    "sql/time_budget.py", "sql/values/text_format.py",
 )  # fmt: skip
+WORKER_MODULES = ("workers/kept_plans.py", "workers/pool.py")
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too
 # Without `--config-file=`, mypy would find the checkout's settings, whose plugin only developers have installed.
 MYPY_OPTIONS = ["--config-file=", "--explicit-package-bases", "--follow-imports=silent", "--ignore-missing-imports"]
@@ -133,7 +135,7 @@ def _compile(work_dir: Path) -> None:
 def _modules() -> list[Path]:
     """Returns the files to compile, relative to the current directory."""
     files = {file for folder in FOLDERS for file in Path("nodes", folder).rglob("*.py")}
-    files.update(Path("nodes", name) for name in (*SQL_MODULES, *WIRE_MODULES))
+    files.update(Path("nodes", name) for name in (*SQL_MODULES, *WORKER_MODULES, *WIRE_MODULES))
     return [file for file in sorted(files) if file.name != "__init__.py" and _is_compilable(file)]
 
 
