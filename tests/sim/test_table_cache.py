@@ -24,6 +24,20 @@ def test_small_reads_lead_to_a_copy_once_their_rows_add_up(rows: int, copies: in
         assert cached_tables(client.driver) == copies
 
 
+def test_rows_that_an_index_finds_count_although_they_fail_the_filter() -> None:
+    setup = (
+        "CREATE TABLE t (id int PRIMARY KEY, kind int, n int)",
+        "INSERT INTO t SELECT id, id % 10, id FROM generate_series(1, 1000) id",
+        "CREATE INDEX ON t (kind)",
+    )
+    with lockstep(*setup, table_cache_rows=1_000) as cluster:
+        client = Client(cluster, 1)
+        for _ in range(5):
+            assert client.rows("SELECT cardinality(array_agg(id)) FROM t WHERE kind = $1 AND n < 20", 3) == [[2]]
+            cluster.run(SECOND)
+        assert cached_tables(client.driver) == 1
+
+
 def test_a_text_leaves_the_copies_once_its_reads_are_small_again() -> None:
     with lockstep(*TABLE, table_cache_rows=1_000) as cluster:
         client = Client(cluster, 1)

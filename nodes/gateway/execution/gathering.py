@@ -89,9 +89,9 @@ class Gathering:
         execution = self._execution
         if may_use_cache(execution):
             tables = [stored.table for stored in execution.plan.tables]
-            execution.gateway.table_cache.record_gathered(
-                execution.bound.text, tables, execution.reads.user, self._loaded_rows
-            )
+            # A row costs about as much if it is looked up, and then fails the filter.
+            row_count = max(self._loaded_rows, execution.reads.lookup_count)
+            execution.gateway.table_cache.record_gathered(execution.bound.text, tables, execution.reads.user, row_count)
 
     async def in_files(self) -> GatherResult:
         """Runs the statement with its large tables in temporary files.

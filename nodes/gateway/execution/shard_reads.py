@@ -190,6 +190,7 @@ class ShardReads:
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.earlier: EarlierReads | None = None  # only for a statement of a transaction
         self.row_count = 0  # how many rows the shards have scanned or returned
+        self.lookup_count = 0  # how many rows it has looked up by the entries of an index
         self.rows_by_table: dict[int, int] = {}  # is shared with `RunOutcome.rows_by_table`
         self.matches_by_table: dict[int, int] = {}  # likewise
         self.absent: tuple[str, ...] = ()  # names that no entry may have; they are part of the plan check
@@ -393,6 +394,7 @@ class ShardReads:
 
     async def _lookup(self, plan: ReadPlan, index: TableDef, entries: Fetched) -> ReadPlan:
         """Returns the read plan of the rows to which the entries of the index point."""
+        self.lookup_count += sum([batch.row_count for batch in entries.batches])
         lookup = IndexLookup(plan.context, plan.table, index, entries.packed, plan.projection, plan.residual)
         parts = await self.compute(lookup)
         return ReadPlan(plan.context, plan.table, parts, "by key", estimated_rows=plan.estimated_matches)

@@ -125,7 +125,7 @@ class TableCache:
             self.record_large_read(bound.text, [table], user)
 
     def record_gathered(self, text: str, tables: list[TableDef], user: int, row_count: int) -> None:
-        """Notes that PostgreSQL has loaded so many rows for a SELECT that is not large, if copies would be faster.
+        """Notes that a SELECT which is not large has gathered so many rows, if copies would be faster.
 
         The read counts as large once the missing copies have at most COPIED_PER_GATHERED times the rows of such reads.
         """
