@@ -93,11 +93,17 @@ def candidates(stored: IndexedTable, row_filter: RowFilter) -> list[AccessPath]:
 
     An inverted index is no path, but adds an equality on the primary key to the filter (token_searches.py).
     """
-    paths = [table_path(stored.table, row_filter)]
+    direct = table_path(stored.table, row_filter)
+    return [direct, *index_paths(stored, row_filter, direct)]
+
+
+def index_paths(stored: IndexedTable, row_filter: RowFilter, direct: AccessPath) -> list[AccessPath]:
+    """Returns the `candidates` after `direct`, which is the path through the table."""
+    paths = []
     for index in _mentioned_indexes(stored, row_filter):
         if (path := index_path(index, stored.table, row_filter)) is None:
             continue
-        has_other_keys = not paths[0].served.issuperset(path.keys[: path.depth])
+        has_other_keys = not direct.served.issuperset(path.keys[: path.depth])
         gives_order = bool(path.order) and path.is_ordered and path.may_stop(row_filter)
         if has_other_keys or path.is_bounded or path.is_partial or gives_order:
             paths.append(path)
