@@ -14,33 +14,44 @@ CREATE PROCEDURE pg_catalog.txstore_disable_routine(id regprocedure) SECURITY DE
         prosrc = 'BEGIN RAISE feature_not_supported USING MESSAGE = ''a function of a user in the table cache''; END'
     WHERE oid = id AND prokind <> 'a' $$;
 
+-- Replaces the suspended CHECKs of domains that may lead to a user's function by the CHECK of the domain `model`.
+-- The pattern is `_CONVERTS_TO_ANY_TYPE` of nodes/sql/routines.py.
+CREATE PROCEDURE pg_catalog.txstore_replace_calling_checks(model regtype) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_constraint AS c SET contype = 'c', conbin = (SELECT conbin FROM pg_constraint WHERE contypid = model)
+    WHERE contype = '-' AND (conbin::text ~ 'COERCETODOMAIN ' OR txstore_checked_types(conbin::text) <> '{}'
+        OR pg_get_expr(conbin, 0) ~ '(pg_input_\w+|(domain|array|record|range)_in)\('
+        OR EXISTS (SELECT FROM pg_depend WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, 'pg_proc'::regclass)
+            AND refobjid >= 16384 AND refobjid NOT IN (SELECT id FROM txstore_members)));
+END $$;
+
 -- Simplifies the expressions of these indexes, and the generated columns of these tables, as our own queries will. The
 -- caller watches whether code runs. A body that cannot be inlined is no obstacle, because it fails only those queries.
--- The CHECK of a domain could fail here and pass there, so each expression is also tried without these.
+-- A constant in a body runs the CHECKs of its domains, which may go another way there. So none of these runs here.
 CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql AS $$
-DECLARE target regclass; item text; checks_domains bool; BEGIN
-    FOR target, item, checks_domains IN SELECT relation, expression, checks FROM (
+DECLARE target regclass; item text; BEGIN
+    FOR target, item IN SELECT relation, expression FROM (
             SELECT indrelid, pg_get_indexdef(indexrelid, n, false), indexprs FROM pg_index, generate_series(1, indnkeyatts) AS n
                 WHERE indexrelid = ANY(ids) AND indkey[n - 1] = 0
             UNION ALL SELECT indrelid, pg_get_expr(indpred, indrelid), indpred FROM pg_index WHERE indexrelid = ANY(ids)
             UNION ALL SELECT adrelid, pg_get_expr(adbin, adrelid), adbin FROM pg_attrdef
                 JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = ANY(ids) AND attgenerated <> ''
-        ) AS items (relation, expression, tree), (VALUES (true), (false)) AS tries (checks)
-        WHERE tree::text ~ ':funcid \d{5}' AND (checks OR txstore_rules('{}', '{}') <> '{}')
+        ) AS items (relation, expression, tree) WHERE tree::text ~ ':funcid \d{5}'
     LOOP
         BEGIN  -- a user's function may run here, so this block has a role without privileges, and is undone
             CALL txstore_reset_privileges();
             PERFORM txstore_suspend_domains();
-            EXECUTE format('CREATE SCHEMA txstore_folding;
+            EXECUTE format($f$CREATE SCHEMA txstore_folding;
                 CREATE VIEW txstore_folding.item AS SELECT pg_catalog.num_nulls(%s) FROM %s;
-                GRANT USAGE ON SCHEMA txstore_folding TO txstore_login; GRANT SELECT ON txstore_folding.item TO txstore_login',
-                item, target);
-            IF checks_domains THEN CALL txstore_resume_constraints(); END IF;
+                CREATE DOMAIN txstore_folding.refusing AS int CHECK (pg_catalog.txstore_refuse(%L) IS NULL);
+                GRANT USAGE ON SCHEMA txstore_folding TO txstore_login; GRANT SELECT ON txstore_folding.item TO txstore_login$f$,
+                item, target, 'a call of your function with only constants in an index or a generated column: write ARRAY[…] or ROW(…)');
+            CALL txstore_replace_calling_checks(to_regtype('txstore_folding.refusing'));
             CALL txstore_become('txstore_login');
             DISCARD PLANS;
             BEGIN
                 EXECUTE 'EXPLAIN TABLE txstore_folding.item';
-            EXCEPTION WHEN insufficient_privilege OR insufficient_resources OR program_limit_exceeded THEN RAISE;
+            EXCEPTION WHEN feature_not_supported OR insufficient_privilege OR insufficient_resources OR program_limit_exceeded THEN RAISE;
                 WHEN OTHERS THEN
             END;
             RAISE no_data_found;
