@@ -21,7 +21,7 @@ from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.execution.deltas import as_changes
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps
 from nodes.postgres.execution.restoring import is_computed, positions_of, with_plain_keys
-from nodes.postgres.execution.undoing import ScratchTable, is_stale
+from nodes.postgres.execution.scratch_table import ScratchTable, is_stale
 from nodes.postgres.loader import FetchedRow
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import rows

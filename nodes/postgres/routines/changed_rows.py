@@ -18,7 +18,7 @@ from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.deltas import as_changes, split_deltas
 from nodes.postgres.execution.evaluation import GatherResult, encoded_steps
 from nodes.postgres.execution.moving import has_stable_texts, parse_texts
-from nodes.postgres.execution.undoing import ScratchTable, all_checks, is_stale
+from nodes.postgres.execution.scratch_table import ScratchTable, all_checks, is_stale
 from nodes.postgres.planning.creation import refuse_other_sessions
 from nodes.postgres.planning.permission_checks import refuse_unauthorized
 from nodes.postgres.routines.checkpoints import ChangedTable, RowPair
