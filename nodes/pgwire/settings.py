@@ -211,7 +211,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
 }
 _DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
 # The embedded PostgreSQL knows the defaults of the tuning settings, so statements need not carry them.
-_SENT_DEFAULTS = {name: default for name, default in _DEFAULTS.items() if name not in tuning.SETTINGS}
+SENT_DEFAULTS = {name: default for name, default in _DEFAULTS.items() if name not in tuning.SETTINGS}
 
 _DEFAULT_DATABASE = DatabaseInfo()
 
@@ -244,7 +244,7 @@ class SessionSettings:
         self._local: dict[str, str] = {}
         self._reported: dict[str, str] = {}  # what the client was last told
         self._temp_schema = ""
-        self._defaults = _SENT_DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
+        self._defaults = SENT_DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
         self._is_default_timeout_lifted = False
         self._on_change()
 
@@ -320,7 +320,8 @@ class SessionSettings:
         """
         values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation, LAST_TRANSACTION: ""}
         values["transaction_read_only"] = "on" if is_read_only else "off"
-        return {"pid": self._pid, "settings": values, "initial": self._initial}
+        changed = dict.fromkeys(sorted((self._changed.keys() | self._local.keys()) - {"role", DEFERRABLE}), True)
+        return {"pid": self._pid, "settings": values, "initial": self._initial, "changed": changed}
 
     def with_last_commit(self, facts: str) -> str:
         """Fills in txstore.last_transaction. Each commit changes it, and encoding all `facts` anew takes 12 µs."""

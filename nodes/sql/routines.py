@@ -94,19 +94,6 @@ def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
     return entries.mentioned(names_in(entry.script)) if entry.kind in ROUTINES else []
 
 
-def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
-    """Returns whether the routine has a SET clause for the setting, and may also set it locally, directly or not.
-
-    The end of such a routine undoes a local `set_config` of that setting.
-    """
-    if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', head_of(routine.script), re.M | re.I):
-        return False
-    return any(
-        not names_in(reached.script).isdisjoint(("set_config", "local"))
-        for reached in closure([routine], lambda caller: named_by(entries, caller))
-    )
-
-
 def is_volatile(routine: TableDef) -> bool:
     return _NOT_VOLATILE.search(head_of(routine.script)) is None
 

@@ -64,7 +64,7 @@ from nodes.sql.locks import RowLocks, WaitPolicy
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.gathered import GatherPlan, Scan, TriggerEvent
 from nodes.sql.plans.kinds import PlanKind
-from txstore.errors import ConstraintViolation, LockNotAvailable, TooLarge
+from txstore.errors import ConstraintViolation, LockNotAvailable, NotSupported, TooLarge
 from txstore.protocol.effects import Effect, EffectKind
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
 from txstore.protocol.roles import ADMIN
@@ -364,11 +364,31 @@ class CodeRunner:
         self._require_writing(run.writes or (notifies and not self._gathered.session))
         if self._end_unlocked_reads():
             return True
+        if run.checks_constraints:
+            await self._check_earlier_statements()
         await self._runs.lock_marked(outcome)
         with self._execution.inherit_priority():
             ranges = await self._execution.sequence_ranges()
             is_extended = await ranges.extend_if_exhausted(outcome.seq_states, discovery.is_replayed)
         return is_extended or run.lacks_changes
+
+    async def _check_earlier_statements(self) -> None:
+        """Raises NotSupported unless the code's SET CONSTRAINTS can ignore what earlier statements have deferred.
+
+        The run has had none of that. Checks that pass now will also pass later, unless the code's own writes break
+        them, which the run has checked.
+        """
+        writer = self._writer
+        if writer is None:
+            return
+        is_settled = not writer.events
+        try:
+            await self._reads.check(list(writer.deferred))
+        except ConstraintViolation:
+            is_settled = False
+        if not is_settled:
+            feature = "SET CONSTRAINTS IMMEDIATE in code while earlier statements have left a trigger or a violation"
+            raise NotSupported(f"{feature}: send it as a statement of its own")
 
     async def _doubt_error(self, run: CodeResult) -> bool:
         """Returns whether another run may avoid the error that this one has raised or caught, and prepares it."""
@@ -447,6 +467,9 @@ class CodeRunner:
                 await ranges.give_back_unused(outcome.seq_states)
             self._bound.outcome.drawn = ranges.blocks()
             await self._runs.conclude(outcome)
+        if access is not None and not self._bound.is_explained:
+            for name, defers in run.modes.items():
+                self._execution.checks += access.set_constraints((name,), defers)
         await self._execution.write(outcome)
         if run.events and access is not None:
             access.defer_events(run.events, self._gathered)

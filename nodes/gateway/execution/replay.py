@@ -25,7 +25,7 @@ from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.moving import ClearRows
 from nodes.postgres.routines.changed_rows import PlanChanges, SearchChanged, WriteChanges, other_object
-from nodes.postgres.routines.checkpoints import ChangedSequence, ChangedTable, Recording, Step
+from nodes.postgres.routines.checkpoints import ChangedModes, ChangedSequence, ChangedTable, Recording, Step
 from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import ReadContext
@@ -136,11 +136,14 @@ class Replayer:
         return are_unchanged
 
     async def _take_steps(self) -> None:
-        for is_ddl, group in groupby(self._recording.steps, lambda step: isinstance(step, Replayed)):
+        for _, group in groupby(self._recording.steps, _batch_kind):
             steps = list(group)
-            if is_ddl:
+            if isinstance(steps[0], Replayed):
                 for batch in _batches([step for step in steps if isinstance(step, Replayed)]):
                     await self._run_ddl(batch)
+            elif isinstance(steps[0], ChangedModes):
+                for sql in [step.sql for step in steps if isinstance(step, ChangedModes)]:
+                    await self._as_statement(partial(self._set_constraints, sql))
             else:
                 await self._as_statement(partial(self._write, steps))
         if self._failed_checks:
@@ -163,6 +166,15 @@ class Replayer:
             raise NotSupported(f"this command in a function or a DO block ({batch[0].sql:.200}): send it by itself")
         await self._change(statements)
         self._running = None
+
+    async def _set_constraints(self, sql: str) -> None:
+        """Replays a SET CONSTRAINTS. The run has fired its triggers."""
+        (bound,) = await self._gateway.statements.plan(
+            [replace(self._plain, sql=sql)], self._now_us, self._txn.user, self._deadline, 0, self._access.catalog
+        )
+        assert bound.constraints is not None, "only our own function writes that text"
+        with self._access.atomic(_ROWS_SAVEPOINT):
+            await self._new_reads().check(self._access.set_constraints(*bound.constraints))
 
     def _statement_of(self, step: Replayed) -> Statement:
         statement = replace(self._plain, sql=step.sql, context=step.context, times=step.times)
@@ -239,6 +251,12 @@ class Replayer:
         if changed.state.is_called:
             kind = EffectKind.NEXTVAL if changed.is_last else EffectKind.SETVAL
             self._effects.append(Effect(kind, str(sequence.first_id or sequence.id), str(changed.state.last_value)))
+
+
+def _batch_kind(step: Step) -> str:
+    if isinstance(step, Replayed):
+        return "ddl"
+    return "modes" if isinstance(step, ChangedModes) else "writes"
 
 
 def _batches(steps: list[Replayed]) -> list[list[Replayed]]:

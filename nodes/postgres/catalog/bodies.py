@@ -26,7 +26,7 @@ from txstore.protocol.lexer import Token, name, split_statements, tokenize
 from txstore.protocol.quoting import quote_literal
 
 # These are the first words of statements.
-SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
+SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh", "reindex"))
 _QUERY_CLAUSES = frozenset(("as", "distinct", "from", "where", "order", "limit"))
 _COMMANDS = ("lock", "set", "reset", "listen", "unlisten", "analyze", "analyse")
 

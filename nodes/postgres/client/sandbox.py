@@ -47,14 +47,16 @@ _DEFINES_ROUTINE = ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT")
 _SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
 _HARMLESS_SETTING = re.compile(
     r"<>|search_path|timezone|(date|interval)style|work_mem|jit|row_security|enable_\w+|(lock|statement)_timeout"
-    r"|\w+_(cost|collapse_limit)|effective_cache_size|geqo(_threshold)?|(plpgsql|pg_trgm)\.\w+",
+    r"|\w+_(cost|collapse_limit)|effective_cache_size|geqo(_threshold)?|(plpgsql|pg_trgm)\.\w+"
+    r"|application_name|synchronous_commit|check_function_bodies|cursor_tuple_fraction|\w+_io_concurrency"
+    r"|default_(text_search_config|statistics_target|transaction_\w+)|idle_(in_transaction_)?session_timeout",
     re.I,
 )
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')
 # A *utility statement* is any that is not a query, such as DDL or SET. These ones are refused with their own advice.
 _NAMES = {
     "VARIABLESETSTMT": "this SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
-    "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
+    "CONSTRAINTSSETSTMT": "this SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
 }
 
 

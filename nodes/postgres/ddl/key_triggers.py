@@ -15,15 +15,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from nodes.postgres.client.connection import PostgresConnection
+from nodes.sql import text
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, tokenize, words_of
-from txstore.protocol.quoting import quote_literal
+from txstore.protocol.quoting import quote, quote_literal
 
 
 class TriggerSwitch(NamedTuple):
     """Describes an ALTER TABLE that enables or disables all triggers.
 
-    `table` is the name as the statement has it. `edits` replace each ALL by USER.
+    `table` is its name in SQL. `edits` replace each ALL by USER.
     """
 
     table: str
@@ -40,6 +41,7 @@ class TriggerSwitch(NamedTuple):
 def read_switch(sql: str) -> TriggerSwitch | None:
     """Returns what a statement does to all triggers of a table, or None if it leaves them alone."""
     tokens = tokenize(sql) if "trigger" in sql.lower() else []
+    tokens = _with_plain_names(sql, tokens)
     words = [token.text for token in tokens]
     # ALL is a reserved word, so it cannot be the name of a trigger.
     places = [at for at in range(4, len(words)) if words[at - 1 : at + 1] == ["trigger", "all"]]
@@ -51,18 +53,26 @@ def read_switch(sql: str) -> TriggerSwitch | None:
     last = first
     while words[last + 1 : last + 2] == ["."] and last + 2 < len(words):
         last += 2
-    table = "".join([sql[token.start : token.end] for token in tokens[first : last + 1]])
+    table = "".join(words[first : last + 1])
     return TriggerSwitch(table, words[places[-1] - 2] == "disable", [(tokens[at], "USER") for at in places])
 
 
-def refuse_unsafe_switches(statements: Sequence[str]) -> None:
-    """Raises NotSupported for a change that would switch the keys of the wrong table, or skip a check of rows.
+def _with_plain_names(sql: str, tokens: list[Token]) -> list[Token]:
+    """Returns the tokens with a single one for each name that has Unicode escapes."""
+    plain = {token.start: token for token in tokens}
+    for parts in text.quoted_parts(tokens):
+        if parts[0].text == "u" and parts[2].text[0] == '"':
+            for part in parts[1:]:
+                del plain[part.start]
+            plain[parts[0].start] = Token(quote(text.value_of(sql, parts)[1]), parts[0].start, parts[-1].end)
+    return list(plain.values())
 
-    `read_switch` takes a name with Unicode escapes for the name u. And the store checks rows only against the keys that
-    are valid at the end of a change, which a disabled one is not.
+
+def refuse_unsafe_switches(statements: Sequence[str]) -> None:
+    """Raises NotSupported for a change that would skip a check of rows.
+
+    The store checks rows only against the keys that are valid at the end of a change, which a disabled one is not.
     """
-    if any('u&"' in sql.lower() for sql in statements if read_switch(sql)):
-        raise NotSupported("a name with Unicode escapes in DISABLE or ENABLE TRIGGER ALL")
     if not any(switch and switch.disables for switch in map(read_switch, statements)):
         return
     for words in map(words_of, statements):

@@ -44,7 +44,7 @@ from nodes.postgres.client.prepared import commands_of
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.planning import permission_checks, records
 from nodes.postgres.planning.calls import calls_in, may_be_overloaded
-from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
+from nodes.postgres.planning.creation import read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.planning.expressions import EmbeddedExpressions
 from nodes.postgres.planning.filtering import filters_by_calls
 from nodes.postgres.planning.generic_plans import may_be_generic
@@ -427,8 +427,7 @@ def _plan_code(database: EmbeddedDatabase, plan: QueryPlan, sql: str, query: Nod
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
     sql = adapted_block(sql) if plan.kind == PlanKind.BLOCK else sql
     targets = _targets(database, query)
-    context = context_of_block(database, sql) if plan.kind == PlanKind.BLOCK else database.context
-    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
+    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context, runs_code=True)
     planner = GatherPlanner(gathered, database.entries, database.entry_of, database.names)
     planner.write_to(targets)
     draws = _certain_draws(database, query)

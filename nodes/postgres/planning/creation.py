@@ -23,7 +23,7 @@ from nodes.sql.database_prefixes import TAKE_NAMES
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import Fill
 from nodes.sql.schema import OnCommit, TableDef
-from nodes.sql.text import StatementText, TextKind, identifiers_in
+from nodes.sql.text import StatementText, TextKind
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import CommandKind, outer_tokens
@@ -220,26 +220,6 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
     if creation.on_commit is not None and not is_temporary:
         raise BadRequest("ON COMMIT can only be used on temporary tables", sqlstate="42P16")
     return creation.stmt.edited(edits), is_temporary
-
-
-def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
-    """Returns the context in which a DO block runs. If the block may create something, the temporary schema moves to
-    the end of its search path. Otherwise PostgreSQL would put new objects there, because `placed` does not see the
-    statements within a block.
-
-    Raises NotSupported if that would change what a name means.
-    """
-    context = database.context
-    entries = database.entries
-    schema = entries.schema(context.temp_schema)
-    if schema is None or context.search_path[:1] != (context.temp_schema,) or "create" not in identifiers_in(sql):
-        return context
-    for same_named in entries.mentioned({temp_entry.short_name for temp_entry in entries.dependents(schema)}):
-        if not temporary.schema_of(same_named.name):
-            raise NotSupported(
-                f'CREATE in a DO block while a temporary object hides "{same_named.short_name}": drop that'
-            )
-    return replace(context, search_path=(*context.search_path[1:], context.temp_schema))
 
 
 def _is_view_of_temporary(database: EmbeddedDatabase, creation: Creation) -> bool:

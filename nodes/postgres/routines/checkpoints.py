@@ -13,7 +13,7 @@ changes of rows, which fit the tables as they are at that point. The rows go to 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from enum import IntEnum
+from enum import StrEnum
 
 import msgspec
 from msgspec.structs import replace
@@ -34,16 +34,17 @@ FETCHED_ROWS = 200  # of the log at once
 type RowPair = tuple[str | None, str | None]  # the texts of the old and the new record
 
 
-class _Kind(IntEnum):
+class _Kind(StrEnum):
     """The kind of an item of the log. Each comment says what its `old` and `new` have."""
 
-    NAME = -1  # the owner of the relation to which the next items belong; its schema and its name
-    CREATED = 0  # `new` creates that table
-    SEQUENCE = 1  # `new` is its state
-    REWRITTEN = 2  # the table has other storage, and all its rows follow
-    REPLACED = 3  # all its rows follow
-    ROW = 4  # a RowPair
-    DDL = 5  # `new` is the number of its record
+    NAME = "name"  # the owner of the relation to which the next items belong; its schema and its name
+    CREATED = "created"  # `new` creates that table
+    SEQUENCE = "sequence"  # `new` is its state
+    REWRITTEN = "rewritten"  # the table has other storage, and all its rows follow
+    REPLACED = "replaced"  # all its rows follow
+    ROW = "row"  # a RowPair
+    DDL = "ddl"  # `new` is the number of its record
+    MODES = "modes"  # `new` is a SET CONSTRAINTS
 
 
 class ChangedTable(msgspec.Struct, array_like=True, tag="rows"):
@@ -70,7 +71,13 @@ class ChangedSequence(msgspec.Struct, array_like=True, tag="sequence"):
     is_last: bool
 
 
-Step = Replayed | ChangedTable | ChangedSequence
+class ChangedModes(msgspec.Struct, array_like=True, tag="modes"):
+    """Has a SET CONSTRAINTS of the code, whose names have their schemas."""
+
+    sql: str
+
+
+Step = Replayed | ChangedTable | ChangedSequence | ChangedModes
 
 
 class Recording(msgspec.Struct, array_like=True):
@@ -120,6 +127,8 @@ class LogReader:
             if kind == _Kind.DDL:
                 ddl_checkpoint = checkpoint
                 self._add_ddl(int(new or 0))
+            elif kind == _Kind.MODES:
+                self._steps.append(ChangedModes(new or ""))
             elif kind == _Kind.CREATED and self._ddl is not None and self._has_variables:
                 self._steps.append(replace(self._ddl, sql=new or ""))
             elif kind == _Kind.NAME:
@@ -133,13 +142,13 @@ class LogReader:
         self._end_file()
         return self._steps
 
-    def _items(self) -> Iterator[tuple[int, str, int, str | None, str | None]]:
+    def _items(self) -> Iterator[tuple[int, str, _Kind, str | None, str | None]]:
         connection = self._database.connection
         connection.run("DECLARE txstore_log NO SCROLL CURSOR FOR SELECT * FROM txstore_read_log()")
         while items := cells(connection.run(f"FETCH {FETCHED_ROWS} FROM txstore_log")[0]):
             for item in items:
                 checkpoint, id, kind, old, new = [None if cell is None else cell.decode() for cell in item]
-                yield int(checkpoint or 0), id or "", int(kind or 0), old, new
+                yield int(checkpoint or 0), id or "", _Kind(kind or ""), old, new
 
     def _add_ddl(self, number: int) -> None:
         self._ddl, self._has_variables = self._recorder.replayed(number) or (None, False)

@@ -121,6 +121,8 @@ class Dependencies:
         planner.finish()
         discovery.closed_lookups = discovery.closed_lookups | planner.closed_lookups
         self._add_sequences(locked_ids)
+        discovery.sets_constraints |= bool(self._recorder.modes)
+        outcome.checks_constraints = False in self._recorder.modes
         withholding_keys = {ref.key.name for ref in immediate_keys(planner.plan, discovery) if self._may_withhold(ref)}
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
         if discovery.is_guarded or discovery.reads_whole_tables:
@@ -143,7 +145,7 @@ class Dependencies:
         outcome.may_have_secret_keys = self._guard.has_withheld_rows and not discovery.is_guarded
         writes = [bool(statement["resultRelations"] or statement["rowMarks"]) for statement, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
-        outcome.writes |= outcome.refreshes
+        outcome.writes |= outcome.refreshes or bool(self._recorder.modes)  # only a transaction can keep these
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
         # Without the details, these scans would read too much. The next run will have them.
         if needs_details and discovery.omits_details and not discovery.has_overflowed:
@@ -252,7 +254,7 @@ class Dependencies:
         plain INSERTs, and without a handler that may catch a violation, it suffices that the shards refuse duplicates
         at the end.
         """
-        resolves = self._catches or self._planner.has_upserts
+        resolves = self._catches or self._planner.has_upserts or self._discovery.sets_constraints
         return [
             at for at, operations in self._planner.operations.items() if resolves or operations != {CmdType.CMD_INSERT}
         ]
@@ -399,7 +401,7 @@ class Dependencies:
         operations = self._planner.operations
         for reference in immediate_keys(self._planner.plan, self._discovery):
             may_catch = self._catches and (reference.child in operations or reference.parent in operations)
-            if may_catch or self._planner.may_mend(reference):
+            if may_catch or self._discovery.sets_constraints or self._planner.may_mend(reference):
                 names.add(reference.key.name)
         return names
 
@@ -502,4 +504,5 @@ def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
     changes any of this, it must be repeated.
     """
     stores_setval = plan.sets_sequences and not discovery.is_replayed
-    return plan.written, plan.sequences, stores_setval, discovery.exact_keys, discovery.probed, discovery.is_replayed
+    checked = discovery.exact_keys, discovery.sets_constraints
+    return plan.written, plan.sequences, stores_setval, checked, discovery.probed, discovery.is_replayed

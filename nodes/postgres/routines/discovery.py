@@ -46,6 +46,7 @@ class Discovery(msgspec.Struct, array_like=True):
     has_own_rows: bool = False  # the gateway has read `GatherPlan.own_scan`
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
+    sets_constraints: bool = False  # see modes.py
     unlocked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
     probed: set[str] = set()  # see nested_privileges.py
     offers_all_rows: bool = False  # SKIP LOCKED gets all free rows to choose from, and not only enough for its LIMIT
@@ -117,6 +118,8 @@ class CodeResult(msgspec.Struct, array_like=True):
     chosen: list[ReadPlan] = []
     events: list[TriggerEvent] = []
     recording: Recording | None = None
+    modes: dict[str, bool] = {}  # what SET CONSTRAINTS has said last in the code
+    checks_constraints: bool = False  # that has made some immediate
     notices: list[dict[str, str]] = []
     profile: ExecutionProfile | None = None
     seq_starts: list[SequenceState] = []  # the states before the run
@@ -168,5 +171,5 @@ def immediate_keys(plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef
     return [
         reference
         for reference in plan.references
-        if not is_deferred(discovery.modes, reference.key.name, reference.detail.timing)
+        if discovery.sets_constraints or not is_deferred(discovery.modes, reference.key.name, reference.detail.timing)
     ]

@@ -17,7 +17,9 @@ from nodes.sql.schema import ROUTINES, EntryKind, TableDef
 
 # This finds a call whose sequence or setting is not a plain constant, or that changes the search path.
 _COMPUTES_NAME = re.compile(
-    r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
+    r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))"
+    r"|\breset\s+(?:all|search_path)\b",
+    re.I,
 )
 
 

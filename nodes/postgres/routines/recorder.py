@@ -46,6 +46,7 @@ _REFRESHING = {"txstore_refresh": "txstore_refresh", "txstore_truncation": "txst
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
+_SETS_CONSTRAINTS = "CONSTRAINTSSETSTMT"
 _INSERT = "{QUERY :commandType 3 "
 _DELETE = re.compile(r" :operation [45] ")  # or MERGE
 _FUNCTION = re.compile(r" :funcid (\d+) ")
@@ -69,6 +70,11 @@ def has_scan(plan: str) -> bool:
     return _SCAN.search(plan) is not None
 
 
+def _is_run_by(function: str, stack: str) -> bool:
+    """Returns whether this function of ours seems to run a statement. A line break in a name can forge that."""
+    return stack.partition("\nPL/pgSQL function ")[2].startswith(f"{function}(")
+
+
 class Recorder(Sandbox):
     """A sandbox that lets code use tables, and records which rows it reads and writes.
 
@@ -83,6 +89,7 @@ class Recorder(Sandbox):
     - `altered` has the ids of the sequences that DDL has changed.
     - `refilled` has those of the tables whose rows an ALTER may give other values each time, as in a new serial
       column. It maps each to whether the run had rows of it.
+    - `modes` has True if the code has deferred constraints, and False if it has made some immediate (modes.py).
     - `notices` has the messages for the client.
     - `readings_before` says for each shape how many `clock_readings` came before its first execution. The connection
       adds to that list during the run.
@@ -97,6 +104,7 @@ class Recorder(Sandbox):
         self.is_last_plan_new = False
         self.query = ""
         self.own_shape = ""
+        self.modes: set[bool] = set()
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
         # The role and the number that a probe has reported for the plan that will follow. The key is the length of the
@@ -156,6 +164,9 @@ class Recorder(Sandbox):
             self._on_plan(tree, stack)
         elif utility_of(tree) == "CALLSTMT":  # its arguments have no plan
             self.functions.update(_FUNCTION.findall(tree))
+        elif utility_of(tree) == _SETS_CONSTRAINTS and _is_run_by("txstore_set_constraints", stack):
+            self.modes.add(" :deferred true}" in tree)
+            return ""
         if self._bytes > MAX_BYTES:
             return "code that runs so many different statements: split its work"
         return super().on_tree(title, tree, stack)

@@ -174,7 +174,7 @@ class ReplayRecorder(Recorder):
         temp_schema = self._database.context.temp_schema
         is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
         if is_misplaced and commands == ["create"]:
-            return "CREATE in a function while the session has a temporary schema: run DISCARD TEMP first"
+            return "CREATE in code while a temporary object hides another one, or pg_temp comes first: drop that object"
         record.has_run = self.changes_schema = True
         self._is_exact = False
         return ""
@@ -224,8 +224,11 @@ class ReplayRecorder(Recorder):
             raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
         path = [schema for schema in resolve_search_path(record.search_path, record.role) if schema != "pg_temp"]
         is_definer = context.is_definer or role.id != context.role_id
-        thresholds = {name: value for name, value in self._changed_styles(record).items() if name in CONTEXT_SETTINGS}
-        settings = tuple((dict(context.settings) | thresholds).items())
+        changed = self._changed_styles(record)
+        in_context = {name: value for name, value in changed.items() if name in CONTEXT_SETTINGS}
+        settings = tuple((dict(context.settings) | in_context).items())
+        if "check_function_bodies" in changed:
+            context = replace(context, checks_bodies=changed["check_function_bodies"] == "on")
         return replace(context, search_path=tuple(path), settings=settings, role_id=role.id, is_definer=is_definer)
 
     def _times_of(self, record: _Record) -> TimeSettings:

@@ -27,6 +27,7 @@ from nodes.postgres.routines.checkpoints import LogReader, Recording
 from nodes.postgres.routines.dependencies import Dependencies
 from nodes.postgres.routines.discovery import CodeResult, Discovery, ExecutionProfile
 from nodes.postgres.routines.lookups import MAX_LOOKUPS, expect_lookups, lookups_in
+from nodes.postgres.routines.modes import MODES_QUERY, begin_modes_sql, parse_modes
 from nodes.postgres.routines.reach import load_reach
 from nodes.postgres.routines.recorder import EventRecorder, Recorder
 from nodes.postgres.routines.refreshing import compare_refreshed, refuse_unauthorized_refresh
@@ -42,8 +43,9 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.plans.gathered import IndexedTable, TriggerEvent
 from nodes.sql.schema import ConstraintTiming, EntryKind, TableDef
 from txstore.errors import NotSupported, StoreError, TooLarge
-from txstore.protocol.effects import EffectKind
+from txstore.protocol import temporary
 from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.quoting import quote, quote_literal
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 # These kinds of plan nodes are switched off, so that the plans show their conditions at plain scans.
@@ -144,7 +146,8 @@ class CodeRun(Evaluation):
         else:
             self._added_checks = install_checks(database, plan, self._may_read_catalogs())
             self._recorder.reported = {str(plan.tables[at].table.id) for at in plan.written}
-        self._deferred, self._immediate = self._constraint_triggers()
+        self._deferred, self._immediate_triggers = self._constraint_triggers()
+        self._immediate = list(self._immediate_triggers)
         indexes = [index for at in self._plan.written for index in self._plan.tables[at].indexes if not index.job_id]
         for index in indexes:
             timing = detail_of(index).timing
@@ -198,8 +201,12 @@ class CodeRun(Evaluation):
         if events := [(self._ids[event.trigger], event.role, event.old, event.new) for event in discovery.events]:
             encoded = as_json(events)
             script.append(f"CALL txstore_queue_events({id_array(list({id for id, _, _, _ in events}))}, {encoded})")
-        if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
+        if discovery.sets_constraints:
+            script.append(self._begin_modes_sql())
+        elif immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
             script.append(f"CALL txstore_make_immediate({id_array(immediate)})")
+        if self._puts_temp_last:
+            script.append("SET LOCAL txstore.puts_temp_last = on")
         if self._settings["plan_cache_mode"] == "auto" and self._plan.references:
             keyed = {at for reference in self._plan.references for at in (reference.child, reference.parent)}
             ids = [self._ids[self._plan.tables[at].table.name] for at in keyed]
@@ -209,6 +216,31 @@ class CodeRun(Evaluation):
             script.append(f"CALL txstore_probe({id_array(probed)}, {discovery.lock_errors is not None})")
             self._database.vacuum.count_dead_entries(len(probed))
         return [*[Command(sql, scope=None) for sql in script], *super()._session_commands()]
+
+    def _begin_modes_sql(self) -> str:
+        discovery = self._discovery
+        references = discovery.exact_references(self._plan)
+        keys = [self._ids[reference.key.name] for reference in references]
+        immediate = self._immediate + [
+            self._ids[reference.key.name]
+            for reference in references
+            if not is_deferred(discovery.modes, reference.key.name, reference.detail.timing)
+        ]
+        written = [self._ids[self._plan.tables[at].table.name] for at in self._plan.written]
+        self._database.vacuum.count_dead_entries(len(keys))
+        return begin_modes_sql(keys, immediate, written, discovery.has_run_ddl)
+
+    @cached_property
+    def _puts_temp_last(self) -> bool:
+        """Returns whether the temporary schema moves to the end of the search paths, because PostgreSQL would put new
+        objects there. That changes the meaning of no name, unless a temporary object hides another one.
+        """
+        entries = self._database.entries
+        schema = entries.schema(self._plan.context.temp_schema) if self._reach.may_run_ddl else None
+        if schema is None:
+            return False
+        same_named = entries.mentioned({entry.short_name for entry in entries.dependents(schema)})
+        return all(temporary.schema_of(entry.name) for entry in same_named)
 
     def _commands_ahead(self) -> list[Command]:
         """The statement is not among them, because the recorder must get its reports, and no earlier ones."""
@@ -234,7 +266,11 @@ class CodeRun(Evaluation):
 
     def _begin_commands(self) -> list[Command]:
         """Returns the last commands before the statement."""
-        return [Command("SAVEPOINT code"), _set_local(self._settings)]
+        commands = [Command("SAVEPOINT code"), _set_local(self._settings)]
+        path = self._database.entries.search_path
+        if self._puts_temp_last and path[:1] == (self._plan.context.temp_schema,):
+            commands.append(Command(f"SET LOCAL search_path = {', '.join(map(quote, (*path[1:], path[0])))}"))
+        return commands
 
     def _may_read_catalogs(self) -> bool:
         return self._reach.may_use_any_entry or super()._may_read_catalogs()
@@ -254,11 +290,7 @@ class CodeRun(Evaluation):
 
     def _execute(self, before: list[Result]) -> GatherResult:
         self._before = before
-        result = super()._execute(before)
-        for name in [effect.name for effect in result.effects if effect.kind == EffectKind.SET_LOCAL]:
-            if any(routines.may_undo_setting(self._database.entries, routine, name) for routine in self._code):
-                raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
-        return result
+        return super()._execute(before)
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
@@ -290,8 +322,12 @@ class CodeRun(Evaluation):
             self._written = []
             if discovery.is_replayed and not self._work.is_dry_run:
                 self._outcome.recording = self._recording(self._recorder)
-        elif self._deferred and self._written:
-            self._outcome.events = self._captured_events(self._deferred, self._database.objects.by_id())
+            return result
+        if self._recorder.modes:
+            self._outcome.modes = parse_modes(self._database, connection.rows(MODES_QUERY)[0][0])
+        deferred = self._deferred + (self._immediate_triggers if discovery.sets_constraints else [])
+        if deferred and self._written:
+            self._outcome.events = self._captured_events(deferred, self._database.objects.by_id())
         return result
 
     @property
@@ -349,6 +385,8 @@ class CodeRun(Evaluation):
         scripts = [self._plan.sql, *[routine.script for routine in called]]
         may_be_caught = any({"exception", "when"} <= routines.names_in(script) for script in scripts)
         database.connection.run("SET LOCAL search_path = pg_catalog")
+        if self._puts_temp_last:
+            database.connection.run(f"CALL txstore_refuse_namesakes({quote_literal(self._plan.context.temp_schema)})")
         directory = self._discovery.log_directory
         steps = LogReader(database, recorder, directory).steps()
         recording = Recording(steps, directory, self._acting_roles(), may_be_caught)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import ctypes
 import fcntl
 import hashlib
+import json
 import logging
 import os
 import pwd
@@ -31,6 +32,7 @@ from pathlib import Path
 from typing import Any
 
 from nodes.pgwire import tuning
+from nodes.pgwire.settings import SENT_DEFAULTS
 from nodes.pidfd import pidfd_open
 from nodes.postgres.client.builds import EXTENSIONS
 from nodes.postgres.client.connection import SUPERUSER, shrink_abandoned
@@ -44,6 +46,7 @@ SETUP = Path(__file__).parents[1] / "setup"
 SETUP_VARIABLES = {
     "extensions": "{" + ",".join(sorted(EXTENSIONS)) + "}",
     "tuning_settings": "{" + ",".join(sorted(tuning.SETTINGS)) + "}",
+    "default_settings": json.dumps(SENT_DEFAULTS),
     "figure_parts": str(FIGURE_PARTS),
 }
 MAX_MEMORY_BYTES = 1 << 30  # for each of the server's processes

@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from nodes.pgwire import tuning
+from nodes.pgwire.settings import SENT_DEFAULTS
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.sql.catalog import Catalog
 from nodes.sql.interruptions import StoppedStatement
@@ -36,7 +37,7 @@ MAX_LOCK_CALLS = 10_000  # a failed statement passes on at most this many calls 
 FUNCTIONS = re.compile(
     r"pg_((total_)?relation|table|indexes|database|tablespace)_size|txstore_figures|"
     r"pg_stat_get_(live_tuples|numscans|tuples_(returned|inserted|updated|deleted))|"
-    r"pg_notify|txstore_listen|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
+    r"pg_notify|txstore_(listen|reset_all)|(txstore_)?set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
     r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
     r"|pg_stat_get_db_stat_reset_time|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
@@ -101,17 +102,18 @@ def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> 
     """Returns `Statement.session` as the embedded PostgreSQL needs it, after the effects that it does not know yet."""
     state: dict[str, Any] = _split_object(session or "{}")
     # The settings are long, and only effects change them.
-    for key in ("sequences", "settings", "locks", "initial") if earlier else ("sequences",):
+    for key in ("sequences", "settings", "locks", "initial", "changed") if earlier else ("sequences",):
         state[key] = msgspec.json.decode(state.get(key, "{}"))
-    values, settings, locks = (state.setdefault(key, {}) for key in ("sequences", "settings", "locks"))
+    keys = "sequences", "settings", "locks", "changed"
+    values, settings, locks, changed = (state.setdefault(key, {}) for key in keys)
     for effect in earlier:
         lock = f"{effect.name} {effect.value}"
         if effect.kind in (EffectKind.NEXTVAL, EffectKind.SETVAL):
             effects.record_sequence(values, effect)
         elif effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
-            settings[effect.name] = (
-                state.get("initial", {}).get(effect.name, "") if effect.value is None else effect.value
-            )
+            initial = state.get("initial", {}).get(effect.name, SENT_DEFAULTS.get(effect.name, ""))
+            settings[effect.name] = initial if effect.value is None else effect.value
+            changed[effect.name] = True
         elif effect.kind == EffectKind.UNLOCK and not effect.name:
             locks.clear()
         elif effect.kind in (EffectKind.LOCK, EffectKind.UNLOCK):
@@ -152,6 +154,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
             continue
         if (
             (plan.written or plan.skip_locked_scans)
+            and not is_undone
             and effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL)
             and effect.name in _SHAPE_PLANS
         ):

@@ -100,6 +100,8 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_setting(text, bool, callers_path text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
     IF txstore_is_custom($1) AND txstore_real_current_setting($1, true) <> '' THEN  -- a function has set it
         RETURN txstore_real_current_setting($1);
+    ELSIF txstore_has_clause(lower($1 COLLATE "C")) THEN
+        RETURN CASE lower($1 COLLATE "C") WHEN 'search_path' THEN callers_path ELSE txstore_real_current_setting($1) END;
     ELSIF txstore_session() -> 'settings' -> lower($1 COLLATE "C") IS NOT NULL THEN
         RETURN txstore_session() -> 'settings' ->> lower($1 COLLATE "C");
     ELSIF txstore_is_custom($1) THEN

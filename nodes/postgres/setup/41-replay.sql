@@ -4,13 +4,13 @@
 -- This table stays empty. Its scans count the recorded statements, because no exception sets that counter back.
 CREATE TABLE pg_catalog.txstore_records ();
 -- These two have the state at the last checkpoint. A table's `version` counts its writes, or is NULL if that is unknown:
--- once it `was_rewritten`, the counts may go back at the end of any exception block, because of a TRUNCATE within it.
+-- a TRUNCATE resets the counts, and so may the end of any exception block around it. So it sets `was_rewritten`.
 CREATE TABLE pg_catalog.txstore_seen (id oid PRIMARY KEY, storage oid, version text, shape text,
     has_rows bool DEFAULT false, was_rewritten bool DEFAULT false);
 CREATE TABLE pg_catalog.txstore_seen_rows (id oid, key text COLLATE "C", fields text COLLATE "C");
 CREATE INDEX txstore_seen_rows_id ON pg_catalog.txstore_seen_rows (id);
--- This is the log, whose kinds are those of routines/checkpoints.py. An exception undoes it together with the changes.
-CREATE TABLE pg_catalog.txstore_log (checkpoint int, id oid, kind int, old text, new text);
+-- This is the log, whose kinds routines/checkpoints.py explains. An exception undoes it together with the changes.
+CREATE TABLE pg_catalog.txstore_log (checkpoint int, id oid, kind text, old text, new text);
 -- Without that, the members of pg_write_all_data could forge the log.
 ALTER TABLE txstore_seen ENABLE ROW LEVEL SECURITY;
 ALTER TABLE txstore_seen_rows ENABLE ROW LEVEL SECURITY;
@@ -50,7 +50,7 @@ DECLARE key text := format($k$format('%%s', ROW(%s))$k$, coalesce(keys, 't.*'));
             WHERE old.fields IS DISTINCT FROM new.fields),
         forgotten AS (DELETE FROM txstore_seen_rows WHERE ctid = ANY(ARRAY(SELECT place FROM changed WHERE place IS NOT NULL))),
         remembered AS (INSERT INTO txstore_seen_rows SELECT $1, key, new FROM changed WHERE new IS NOT NULL)
-        INSERT INTO txstore_log SELECT $2, $1, 4, old, new FROM changed WHERE $2 > 0$f$,
+        INSERT INTO txstore_log SELECT $2, $1, 'row', old, new FROM changed WHERE $2 > 0$f$,
         CASE WHEN is_unique THEN key ELSE format('concat(%1$s, row_number() OVER (PARTITION BY %1$s COLLATE "C"))', key) END,
         target.oid::regclass) USING target.oid, checkpoint;
     UPDATE pg_statistic_ext SET stxrelid = target.oid WHERE stxrelid = 0;
@@ -70,23 +70,22 @@ DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.
             SELECT adbin FROM pg_attrdef WHERE (adrelid, adnum, attgenerated) = (attrelid, attnum, 'v'))), ',' ORDER BY attnum)
     INTO keys, shape FROM pg_attribute WHERE attrelid = target.oid AND attnum > 0 AND NOT attisdropped;
     shape := concat(shape, primary_key, keys);
-    -- A trigger truncates a new table in place.
-    is_whole := (seen.storage <> target.relfilenode OR seen.has_rows AND version = 'empty') IS TRUE;
+    is_whole := (seen.storage <> target.relfilenode) IS TRUE;
     is_reshaped := (seen.has_rows AND shape <> seen.shape) IS TRUE AND NOT is_whole;
     IF seen.id IS NULL AND target.relkind = 'r' THEN
-        INSERT INTO txstore_log SELECT number, target.oid, 0, NULL, format('CREATE TABLE %s (%s)', target.oid::regclass,
+        INSERT INTO txstore_log SELECT number, target.oid, 'created', NULL, format('CREATE TABLE %s (%s)', target.oid::regclass,
             string_agg(concat(quote_ident(attname), ' ', format_type(atttypid, atttypmod),
                 ' COLLATE ' || nullif(attcollation, 0)::regcollation), ', ' ORDER BY attnum))
         FROM pg_attribute WHERE attrelid = target.oid AND attnum > 0;
     END IF;
     IF is_whole THEN
         RAISE LOG SQLSTATE 'TX003' USING MESSAGE = target.oid, DETAIL = seen.has_rows;
-        INSERT INTO txstore_log VALUES (number, target.oid, 2);
+        INSERT INTO txstore_log VALUES (number, target.oid, 'rewritten');
         DELETE FROM txstore_seen_rows WHERE id = target.oid;
     ELSIF is_reshaped AND version <> seen.version THEN
         PERFORM txstore_refuse('a write to a table during its own ALTER TABLE');
     END IF;
-    IF (is_whole OR is_written) AND NOT is_reshaped AND version IS DISTINCT FROM 'empty' THEN
+    IF (is_whole OR is_written) AND NOT is_reshaped AND (seen.has_rows OR version IS DISTINCT FROM 'empty') THEN
         PERFORM txstore_compare_rows(target, keys, primary_key IS NOT NULL, number);
     END IF;
     IF is_reshaped OR seen.has_rows AND reprints THEN
@@ -95,8 +94,8 @@ DECLARE primary_key int2[] := conkey FROM pg_constraint WHERE conrelid = target.
     IF is_written AND keys IS NULL AND seen.has_rows AND NOT EXISTS (SELECT FROM pg_constraint WHERE confrelid = target.oid) THEN
         IF 1000 < count(old) FROM txstore_log WHERE (checkpoint, id) = (number, target.oid) THEN
             DELETE FROM txstore_log WHERE (checkpoint, id) = (number, target.oid);
-            INSERT INTO txstore_log SELECT number, id, 4, NULL, fields FROM txstore_seen_rows WHERE id = target.oid
-                UNION ALL VALUES (number, target.oid, 3, NULL::text, NULL::text);
+            INSERT INTO txstore_log SELECT number, id, 'row', NULL, fields FROM txstore_seen_rows WHERE id = target.oid
+                UNION ALL VALUES (number, target.oid, 'replaced', NULL::text, NULL::text);
         END IF;
     END IF;
     RETURN ROW(target.oid, target.relfilenode, version, shape, EXISTS (SELECT FROM txstore_seen_rows WHERE id = target.oid),
@@ -131,7 +130,7 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.checkpoints',
         ELSE
             state := ROW((each.relation).oid, (each.relation).relfilenode, each.version, NULL, false, false);
             IF (each.seen).storage <> state.storage THEN RAISE LOG SQLSTATE 'TX003' USING MESSAGE = state.id; END IF;
-            INSERT INTO txstore_log SELECT number, state.id, 1, NULL, state.version FROM pg_sequence WHERE seqrelid = state.id
+            INSERT INTO txstore_log SELECT number, state.id, 'sequence', NULL, state.version FROM pg_sequence WHERE seqrelid = state.id
                 AND number > 0 AND state.version <> coalesce((each.seen).version, format('(%s,f)', seqstart));
         END IF;
         IF (each.seen).id IS NULL THEN
@@ -141,8 +140,8 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.checkpoints',
         DELETE FROM txstore_seen WHERE id = state.id;
         INSERT INTO txstore_seen SELECT state.*;
         -- The log names a relation as it is called now.
-        INSERT INTO txstore_log SELECT number, state.id, -1, (each.relation).relowner, json_build_array(nspname, (each.relation).relname)
-            FROM pg_namespace WHERE oid = (each.relation).relnamespace;
+        INSERT INTO txstore_log SELECT number, state.id, 'name', (each.relation).relowner,
+            json_build_array(nspname, (each.relation).relname) FROM pg_namespace WHERE oid = (each.relation).relnamespace;
     END LOOP;
     -- The run has deferred all constraints, but that must not hold for the triggers that its code creates.
     WITH changed AS (UPDATE pg_trigger SET tgdeferrable = false WHERE tgdeferrable AND NOT tginitdeferred AND NOT tgisinternal
@@ -152,11 +151,19 @@ DECLARE number int := nullif(txstore_real_current_setting('txstore.checkpoints',
     RETURN new_rows;
 END $$;
 
+-- Notes that a trigger is about to truncate this table. That may keep its storage, so each checkpoint compares its rows.
+CREATE FUNCTION pg_catalog.txstore_note_truncation(target int8) RETURNS void SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
+    IF txstore_is_replayed() THEN UPDATE txstore_seen SET version = NULL, was_rewritten = true WHERE id = target::oid; END IF;
+END $$;
+
 -- Returns the log after a last checkpoint.
 CREATE FUNCTION pg_catalog.txstore_read_log() RETURNS SETOF txstore_log SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
     PERFORM txstore_checkpoint();
-    RETURN QUERY SELECT * FROM txstore_log WHERE checkpoint > 0 ORDER BY checkpoint, kind = 5, kind <> 0, id, kind;
+    RETURN QUERY SELECT * FROM txstore_log WHERE checkpoint > 0
+        ORDER BY checkpoint, kind IN ('ddl', 'modes'), kind <> 'created', id,
+            array_position('{name, sequence, rewritten, replaced, row}'::text[], kind);
 END $$;
 
 -- Returns the value that `lastval` has got from this transaction, if any.
@@ -180,7 +187,7 @@ DECLARE failures jsonb := nullif(txstore_real_current_setting('txstore.failures'
             CONSTRAINT = coalesce(failure #>> '{3, constraint}', '');
     ELSIF txstore_is_replayed() THEN
         PERFORM txstore_checkpoint();
-        INSERT INTO txstore_log VALUES (txstore_real_current_setting('txstore.checkpoints')::int - 1, 0, 5, NULL, number);
+        INSERT INTO txstore_log VALUES (txstore_real_current_setting('txstore.checkpoints')::int - 1, 0, 'ddl', NULL, number);
     END IF;
     RETURN number;
 END $$;
@@ -190,7 +197,7 @@ CREATE FUNCTION pg_catalog.txstore_styles() RETURNS json STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ BEGIN
     RETURN (SELECT json_object_agg(name, coalesce(nullif(txstore_real_current_setting(name, true), ''), initial)) FROM unnest(
         '{pg_trgm.similarity_threshold, pg_trgm.word_similarity_threshold, pg_trgm.strict_word_similarity_threshold,
-            timezone, datestyle, intervalstyle}'::text[], '{0.3, 0.6, 0.5}'::text[]) AS s (name, initial));
+            timezone, datestyle, intervalstyle, default_text_search_config, check_function_bodies}'::text[], '{0.3, 0.6, 0.5}'::text[]) AS s (name, initial));
 END $$;
 
 -- A concurrent refresh needs a temporary table, which this server allows to nobody. The replay checks its conditions.

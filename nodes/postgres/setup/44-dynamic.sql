@@ -68,12 +68,23 @@ DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|\d+(?:\.\d+)?|"(?:[^"]|"")+
             ELSE (parse_ident(word[1]))[1] END) AS v (value)), parts[1] IS NOT NULL);
 END $$;
 
+-- Decodes the Unicode escapes of a name in double quotes, whose escape character is `mark`.
+CREATE FUNCTION pg_catalog.txstore_unescaped(quoted text, mark text) RETURNS text IMMUTABLE LANGUAGE sql RETURN quote_ident(
+    unistr(CASE mark WHEN '\' THEN replace(left(substr(quoted, 2), -1), '""', '"')
+        ELSE replace(replace(replace(replace(left(substr(quoted, 2), -1), '""', '"'), '\', '\005C'),
+            mark || mark, '\' || lpad(to_hex(ascii(mark)), 4, '0')), mark, '\') END));
+
 -- Does for DISABLE or ENABLE TRIGGER ALL what ddl/key_triggers.py does outside of code. `words` lacks spaces and comments.
 CREATE FUNCTION pg_catalog.txstore_without_all_triggers(statement text, words text[]) RETURNS text STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE parts text[] := regexp_match(array_to_string(words, ' ') COLLATE "C", format(
-    '^alter table (?:if exists )?(?:only )?(%1$s(?: \. %1$s)?) (?:.* )?(disable|enable) trigger all(?: , |$)', '(?:[^ "]+|"(?:[^"]|"")+")'), 'i'); BEGIN
+    '^alter table (?:if exists )?(?:only )?(%1$s(?: \. %1$s)?) (?:.* )?(disable|enable) trigger all(?: , |$)',
+    $r$(?:u & "(?:[^"]|"")+"(?: uescape '.')?|[^ "]+|"(?:[^"]|"")+")$r$), 'i'); escaped text[]; BEGIN
     IF parts IS NULL OR NOT pg_has_role('postgres', 'USAGE') THEN RETURN statement; END IF;
+    FOR escaped IN SELECT regexp_matches(parts[1] COLLATE "C", $r$((?:(u & ))?("(?:[^"]|"")+")(?: uescape '(.)')?)$r$, 'gi') LOOP
+        CONTINUE WHEN escaped[2] IS NULL;
+        parts[1] := replace(parts[1], escaped[1], txstore_unescaped(escaped[3], coalesce(escaped[4], '\')));
+    END LOOP;
     RETURN format(E'%s\n; SELECT WHERE pg_catalog.txstore_switch_in_code(pg_catalog.to_regclass(%L)::pg_catalog.int8, %L)',
         regexp_replace(statement COLLATE "C", '(able\s+trigger\s+)all\M', '\1USER', 'gi'), parts[1], lower(parts[2] COLLATE "C") = 'disable');
 END $$;
@@ -82,11 +93,11 @@ END $$;
 -- search path of its caller.
 CREATE FUNCTION pg_catalog.txstore_truncate(tables regclass[], cascades bool) RETURNS bool STRICT LANGUAGE plpgsql AS $$ BEGIN
     EXECUTE pg_catalog.txstore_truncation(tables, cascades);
-    RETURN pg_catalog.txstore_checkpoint() IS NULL;  -- TRUNCATE resets the counts by which that notices writes
+    RETURN false;
 END $$;
 
 -- Returns that statement, and reports each table that it will empty.
-CREATE FUNCTION pg_catalog.txstore_truncation(tables regclass[], cascades bool) RETURNS text STABLE STRICT LANGUAGE plpgsql
+CREATE FUNCTION pg_catalog.txstore_truncation(tables regclass[], cascades bool) RETURNS text STRICT LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE statement text := format('TRUNCATE %s %s', array_to_string(tables, ', '), CASE WHEN cascades THEN 'CASCADE' END);
     each record; BEGIN
@@ -103,6 +114,7 @@ DECLARE statement text := format('TRUNCATE %s %s', array_to_string(tables, ', ')
             RAISE insufficient_privilege USING MESSAGE = format('permission denied for table %s', each.relname);
         END IF;
         RAISE LOG SQLSTATE 'TX013' USING MESSAGE = each.id, DETAIL = statement;
+        PERFORM txstore_note_truncation(each.id::int8);
     END LOOP;
     RETURN statement;
 END $$;
@@ -136,6 +148,10 @@ DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) 
         -- Statistics renew themselves, so the tables only have to exist.
         RETURN format('SELECT WHERE %L::pg_catalog.text[]::pg_catalog.regclass[] IS NULL', string_to_array(
             array_to_string(words[CASE lower(words[2] COLLATE "C") WHEN 'verbose' THEN 3 ELSE 2 END:], ' '), ' , '));
+    ELSIF command = 'set' AND lower(words[2] COLLATE "C") = 'constraints' AND txstore_without_modes(words) IS NOT NULL THEN
+        RETURN txstore_without_modes(words);
+    ELSIF command = 'reset' AND lower(words[2] COLLATE "C") = 'all' AND cardinality(words) = 2 THEN
+        RETURN 'SELECT WHERE pg_catalog.txstore_reset_all()';
     ELSIF command IN ('set', 'reset', 'lock') THEN
         plain := string_agg(CASE WHEN t COLLATE "C" ~ '^(--|/\*((?!/\*).)*$)' THEN ' ' ELSE txstore_plain_token(t) END, '' ORDER BY n)
             FROM unnest(tokens) WITH ORDINALITY AS u (t, n);
@@ -144,7 +160,7 @@ DECLARE words text[] := ARRAY(SELECT txstore_plain_token(t) FROM unnest(tokens) 
         RETURN txstore_with_calls(tokens);
     ELSIF command = 'truncate' AND pg_trigger_depth() > 0 AND txstore_without_truncate(words) IS NOT NULL THEN
         RETURN txstore_without_truncate(words);
-    ELSIF command IN ('create', 'alter', 'drop', 'comment', 'grant', 'revoke', 'truncate', 'refresh') THEN
+    ELSIF command IN ('create', 'alter', 'drop', 'comment', 'grant', 'revoke', 'truncate', 'refresh', 'reindex') THEN
         plain := CASE WHEN command IN ('create', 'alter') THEN txstore_with_calls(tokens) ELSE array_to_string(tokens, '') END;
         plain := txstore_without_all_triggers(txstore_without_concurrently(plain), words);
         RETURN format(E'SELECT WHERE pg_catalog.txstore_record(%L, %L);%s\n;SELECT FROM pg_catalog.generate_series(1, pg_catalog.txstore_checkpoint())',
@@ -158,7 +174,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_adapted(script text) RETURNS text STABLE STRICT LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE token text COLLATE "C"; before text COLLATE "C" := ''; is_in_body bool := false; tokens text[] := '{}'; adapted text[]; BEGIN
-    IF script COLLATE "C" !~* ('(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|analy[sz]e|create|alter|drop|comment|grant|revoke|truncate|refresh)\M'
+    IF script COLLATE "C" !~* ('(^|[;/\n\r])\s*((re)?set|lock|notify|(un)?listen|analy[sz]e|create|alter|drop|comment|grant|revoke|truncate|refresh|reindex)\M'
         '|\m(current_(time|date|catalog)|localtime|session_user)') THEN
         RETURN script;
     END IF;

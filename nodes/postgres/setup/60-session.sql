@@ -62,10 +62,13 @@ CREATE FUNCTION pg_catalog.txstore_listen(channel text, listens bool) RETURNS bo
     RETURN false;
 END $$;
 
--- Returns the new value. PostgreSQL checks that of a built-in setting, but keeps its own. NULL resets a setting,
--- if the session has begun with a value for it, or has the same default as this server.
+-- Returns the value of a setting after RESET, or NULL if that is this server's default.
+CREATE FUNCTION pg_catalog.txstore_reset_value(name text) RETURNS text STABLE LANGUAGE sql
+    RETURN coalesce(txstore_session() -> 'initial' ->> name, :'default_settings'::jsonb ->> name);
+
+-- Returns the new value. PostgreSQL checks that of a built-in setting, but keeps its own. NULL resets a setting.
 CREATE FUNCTION pg_catalog.txstore_set(name text, value text, is_local bool) RETURNS text LANGUAGE plpgsql AS $$
-DECLARE wanted text := coalesce(value, txstore_session() -> 'initial' ->> name); shown text := coalesce(wanted, ''); BEGIN
+DECLARE wanted text := coalesce(value, txstore_reset_value(name)); shown text := coalesce(wanted, ''); BEGIN
     IF name IS NULL THEN
         RAISE null_value_not_allowed USING MESSAGE = 'SET requires parameter name';
     ELSIF txstore_is_custom(name) THEN
@@ -73,10 +76,9 @@ DECLARE wanted text := coalesce(value, txstore_session() -> 'initial' ->> name);
             shown := txstore_real_set_config(name, nullif(shown, ''), true);
         END IF;
     ELSIF name IN ('bytea_output', 'default_table_access_method', 'default_tablespace', 'standard_conforming_strings', 'xmloption')
-        AND value ILIKE txstore_real_current_setting(name) THEN
+        AND wanted ILIKE txstore_real_current_setting(name) THEN
         RETURN txstore_real_current_setting(name);  -- these have only one value in the store, so nothing changes
-    ELSIF (wanted IS NOT NULL OR txstore_is_tuning(name) OR name ~ '^(timezone|intervalstyle|lock_timeout)$')
-        AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND (txstore_is_tuning(name) OR name ~ ('^(timezone'
+    ELSIF txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND (txstore_is_tuning(name) OR name ~ ('^(timezone'
         '|(date|interval)style|search_path|application_name|client_min_messages|synchronous_commit'
         '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$')) THEN
         BEGIN
@@ -89,6 +91,7 @@ DECLARE wanted text := coalesce(value, txstore_session() -> 'initial' ->> name);
     END IF;
     PERFORM txstore_report(CASE WHEN is_local THEN 'set local' ELSE 'set' END, name, CASE WHEN value IS NOT NULL THEN shown END);
     PERFORM txstore_remember(ARRAY['settings', name], shown);
+    IF txstore_session() -> 'changed' -> name IS NULL THEN PERFORM txstore_remember(ARRAY['changed', name], true); END IF;
     RETURN shown;
 END $$;
 
@@ -108,16 +111,74 @@ DO $$ DECLARE each record; BEGIN
     END LOOP;
 END $$;
 
--- Some settings hold for the rest of the statement. A local search path would end with this function.
-CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text SECURITY DEFINER LANGUAGE plpgsql
+-- Returns whether a running function of a user has a SET clause for this setting, or NULL if that is uncertain, because
+-- a stack has only the names of functions.
+CREATE FUNCTION pg_catalog.txstore_has_clause(setting text) RETURNS bool STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE stack text COLLATE "C"; names name[]; BEGIN
+    IF txstore_is_custom(setting) AND setting !~ '^pg_trgm\.' THEN RETURN false; END IF;
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    names := ARRAY(SELECT coalesce((parse_ident(frame[1]))[1], frame[2]) FROM regexp_matches(stack, $r$(?xn)
+        ^PL/pgSQL\ function\ (?:(?:\w+|"(?:[^"]|"")+")\.)?([a-z_]\w*|"(?:[^"]|"")+")\( | ^SQL\ function\ "(.+)"\ statement\ \d+$
+        $r$, 'g') AS frame);
+    RETURN (SELECT CASE WHEN bool_or(all_have) THEN true WHEN bool_or(some_have) THEN NULL ELSE false END FROM (
+        SELECT bool_and(has) AS all_have, bool_or(has) AS some_have FROM pg_proc, LATERAL (SELECT EXISTS (
+            SELECT FROM unnest(proconfig) AS clause WHERE lower(split_part(clause, '=', 1) COLLATE "C") = setting)) AS own (has)
+        WHERE proname = ANY(names) AND oid >= 16384 GROUP BY proname) AS by_name);
+END $$;
+
+-- Does the work of set_config, and returns the new value. Some settings hold here for the rest of the statement. Under a
+-- SET clause, PostgreSQL ends a local value with that function, so its report counts as undone. A local search path
+-- would end with this function, so the caller must set that `path`.
+CREATE FUNCTION pg_catalog.txstore_set_config(text, text, bool, OUT shown text, OUT path text) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
-DECLARE name text := lower($1 COLLATE "C"); shown text := txstore_set(name, $2, $3); BEGIN
-    IF name = 'search_path' THEN
-        PERFORM txstore_real_set_config(name, txstore_with_temp_schema(shown, to_regnamespace(txstore_session() ->> 'temp')), false);
-    ELSIF name IN ('timezone', 'datestyle', 'intervalstyle') THEN
-        RETURN txstore_real_set_config(name, shown, false);
+DECLARE name text := lower($1 COLLATE "C"); reports text := nullif(txstore_real_current_setting('txstore.effects', true), '');
+    temp regnamespace := to_regnamespace(txstore_session() ->> 'temp'); has_clause bool := false; BEGIN
+    IF name IS NOT NULL AND reports IS NOT NULL AND txstore_is_in_statement() THEN has_clause := txstore_has_clause(name); END IF;
+    IF $3 AND (has_clause IS NULL OR has_clause AND name = 'work_mem') THEN
+        PERFORM txstore_refuse(format('this local set_config of %s beside a SET clause for it: use only one', name));
+    ELSIF $3 AND has_clause THEN
+        shown := coalesce($2, txstore_reset_value(name));
+        IF name = 'search_path' THEN
+            BEGIN
+                PERFORM txstore_real_set_config(name, shown, true);  -- checks it
+                RAISE no_data_found;
+            EXCEPTION WHEN no_data_found THEN END;
+            path := coalesce(string_agg(CASE WHEN item[1] ~ '^"' THEN item[1] ELSE quote_ident(lower(item[1] COLLATE "C")) END, ', '), '''''')
+                FROM regexp_matches(txstore_with_temp_schema(shown, temp) COLLATE "C", '"(?:[^"]|"")+"|[^",\s][^,\s]*', 'g') AS item;
+        ELSE
+            shown := txstore_real_set_config(name, shown, true);
+        END IF;
+        PERFORM txstore_report('set local', name, shown), txstore_real_set_config('txstore.effects', reports, true);
+        RETURN;
     END IF;
-    RETURN shown;
+    shown := txstore_set(name, $2, $3);
+    IF name = 'search_path' THEN
+        PERFORM txstore_real_set_config(name, txstore_with_temp_schema(shown, temp), false);
+    ELSIF name IN ('timezone', 'datestyle', 'intervalstyle') THEN
+        shown := txstore_real_set_config(name, shown, false);
+    ELSIF has_clause AND name <> 'work_mem' THEN  -- for current_setting, until that function ends
+        PERFORM txstore_real_set_config(name, shown, true);
+    END IF;
+END $$;
+
+CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text LANGUAGE plpgsql
+    SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE result pg_catalog.record := pg_catalog.txstore_set_config($1, $2, $3); BEGIN
+    IF result.path IS NOT NULL THEN EXECUTE pg_catalog.concat('SET LOCAL search_path TO ', result.path); END IF;
+    RETURN result.shown;
+END $$;
+
+-- Stands in for a RESET ALL of code (44-dynamic.sql), and returns false.
+CREATE FUNCTION pg_catalog.txstore_reset_all() RETURNS bool LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$ DECLARE name text; BEGIN
+    FOR name IN SELECT json_object_keys(txstore_session() -> 'changed') UNION
+        SELECT setting FROM (SELECT DISTINCT lower(split_part(unnest(proconfig), '=', 1) COLLATE "C") COLLATE "default"
+            FROM pg_proc WHERE oid >= 16384 OFFSET 0) AS clauses (setting) WHERE txstore_has_clause(setting)
+    LOOP
+        PERFORM set_config(name, NULL, false);
+    END LOOP;
+    RETURN false;
 END $$;
 REVOKE EXECUTE ON FUNCTION txstore_report, txstore_remember, txstore_advisory, txstore_notify, txstore_set FROM PUBLIC;
 

@@ -46,12 +46,28 @@ CREATE PROCEDURE pg_catalog.txstore_show_temporary() SECURITY DEFINER LANGUAGE p
     END LOOP;
 END $$;
 
--- Gives our temporary schema the place that PostgreSQL's own would have in this search path.
+-- Gives our temporary schema the place that PostgreSQL's own would have in this search path, or the last one if code
+-- may create objects (routines/run.py).
 CREATE FUNCTION pg_catalog.txstore_with_temp_schema(path text, schema regnamespace) RETURNS text STABLE LANGUAGE plpgsql AS $$
 DECLARE item text := '(^|,)\s*("pg_temp"|[pP][gG]_[tT][eE][mM][pP])\s*(?=,|$)'; BEGIN
     IF schema IS NULL THEN RETURN path; END IF;
     IF path COLLATE "C" ~ item THEN RETURN regexp_replace(path COLLATE "C", item, '\1' || schema); END IF;
+    IF txstore_real_current_setting('txstore.puts_temp_last', true) = 'on' THEN
+        RETURN concat_ws(', ', nullif(trim(path), ''), schema);
+    END IF;
     RETURN concat_ws(', ', schema, nullif(trim(path), ''));
+END $$;
+
+-- Code for which the temporary schema came last must not have given another object the name of a temporary one.
+CREATE PROCEDURE pg_catalog.txstore_refuse_namesakes(schema name) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE hidden name; BEGIN
+    FOR hidden IN SELECT name FROM (SELECT relname, relnamespace FROM pg_class WHERE oid >= 16384 AND relkind <> 'i'
+            UNION SELECT typname, typnamespace FROM pg_type WHERE oid >= 16384 AND typelem = 0) AS objects (name, id)
+        WHERE id = to_regnamespace(schema) OR id::regnamespace::text !~ '^pg_'
+        GROUP BY name HAVING count(*) > 1 AND bool_or(id = to_regnamespace(schema))
+    LOOP
+        PERFORM txstore_refuse(format('code that makes a temporary object hide "%s": drop that first', hidden));
+    END LOOP;
 END $$;
 
 -- PostgreSQL never looks for a function, a cast or an operator in its own temporary schema, and definers rely on that.

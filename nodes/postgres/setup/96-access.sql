@@ -21,7 +21,8 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'check_concurrent_refresh', 'fingerprint', 'checkpoint', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set',
         'refresh', 'trigrams', 'adapted', 'adapted_statement', 'tokens', 'with_calls', 'run_command', 'call_for',
         'log_ddl', 'is_replayed', 'listen', 'plain_token', 'run_ddl', 'switch_in_code', 'without_all_triggers',
-        'truncate', 'truncation', 'without_truncate',
+        'truncate', 'truncation', 'without_truncate', 'note_truncation', 'unescaped', 'reset_all', 'set_config', 'has_clause',
+        'without_modes', 'set_constraints', 'modes_statement', 'note_modes',
         'is_stop', 'lock_table', 'number_planning', 'refuse_hiding', 'without_concurrently', 'without_invalidation', 'without_lock')
         AND has_function_privilege('public', oid, 'EXECUTE')
     LOOP
@@ -34,7 +35,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         WHERE p.oid >= 12000 AND pronamespace = 'pg_catalog'::regnamespace AND lanname IN ('sql', 'plpgsql')
             AND prosqlbody IS NULL AND concat(proconfig) !~ 'search_path' AND has_function_privilege('public', p.oid, 'EXECUTE')
             AND proname NOT IN ('current_schema', 'current_schemas', 'current_setting', 'pg_show_all_settings', 'txstore_record',
-                'txstore_run_command', 'txstore_run_ddl', 'txstore_truncate', 'txstore_version',
+                'txstore_run_command', 'txstore_run_ddl', 'txstore_truncate', 'txstore_version', 'txstore_set_constraints', 'set_config',
                 'txstore_write_out', 'pg_input_error_info', 'pg_input_is_valid')
     LOOP
         EXECUTE format('ALTER ROUTINE %s SET search_path = pg_catalog, pg_temp', routine);

@@ -144,7 +144,6 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     # These run as the superuser, so they must never get an object of a user.
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
         "pg_notify",
-        "set_config",
         "txstore_ask_session",
         "txstore_checkpoint",
         "txstore_cluster_rows",
@@ -152,8 +151,11 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_lend_role",
         "txstore_listen",
         "txstore_log_ddl",
+        "txstore_note_modes",
+        "txstore_note_truncation",
         "txstore_number_planning",
         "txstore_read_clock",
+        "txstore_set_config",
         "txstore_switch_in_code",
     }
     assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8, regrole}'") == set()
@@ -161,7 +163,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     assert public(f"{is_ours_and_text} AND concat(proconfig) !~ 'search_path=pg_catalog'") == {
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",
         "txstore_version", "txstore_write_out", "pg_input_error_info", "pg_input_is_valid", "txstore_run_command",
-        "txstore_run_ddl", "txstore_truncate",
+        "txstore_run_ddl", "txstore_truncate", "set_config", "txstore_set_constraints",
     }  # fmt: skip
 
 

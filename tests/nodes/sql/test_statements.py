@@ -195,8 +195,9 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
     reviewed |= {"refresh", "run_command", "run_ddl", "truncate"}  # they work only while the sandbox watches
     reviewed |= {"listen", "record"}  # they only report
-    reviewed |= {"checkpoint", "log_ddl", "switch_in_code"}  # they act only in a run that is replayed
-    reviewed |= {"call_for"}  # it only returns a text
+    reviewed |= {"checkpoint", "log_ddl", "switch_in_code", "note_truncation"}  # they act only in a replayed run
+    reviewed |= {"call_for", "truncation"}  # they return a text
+    reviewed |= {"set_config", "reset_all", "set_constraints", "note_modes"}  # they do no more than SET
     assert {name.removeprefix("txstore_") for (name,) in store.execute(volatile).rows} == reviewed
 
 

@@ -27,8 +27,8 @@ SELECT pg_get_functiondef(name) FROM unnest('{forms, stamp, guarded}'::regproc[]
 SELECT txstore_run_command('SELECT WHERE true') -- refused
 SELECT txstore_run_command($$NOTIFY log, E'a' --$$ || chr(10) || ') IS NULL; SELECT (1') -- refused
 SELECT txstore_run_command('SET app.a = 1; RESET ROLE') -- refused
-CREATE FUNCTION undone() RETURNS void SET lock_timeout = 100 LANGUAGE sql AS 'SET LOCAL lock_timeout = 200'
-SELECT undone() -- refused
+CREATE FUNCTION undone() RETURNS text SET lock_timeout = 100 LANGUAGE sql AS $$SET LOCAL lock_timeout = 200; SELECT 'done'$$
+SELECT undone()
 -- The text may come from a FROM clause of the EXECUTE itself.
 CREATE TABLE queries AS SELECT 'SELECT 5' AS sql
 CREATE FUNCTION stored() RETURNS SETOF int LANGUAGE plpgsql AS $$ DECLARE n int; BEGIN EXECUTE sql FROM queries; EXECUTE max(sql) FROM queries INTO n; RETURN NEXT n; RETURN QUERY EXECUTE sql FROM queries; END $$

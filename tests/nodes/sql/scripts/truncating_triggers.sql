@@ -50,3 +50,13 @@ DO $$ BEGIN TRUNCATE live, live_parts; INSERT INTO live VALUES (7); END $$
 COMMIT
 TRUNCATE live CASCADE -- fails
 SELECT * FROM gone, live
+-- PostgreSQL truncates a table that the same code has created in place, and its trigger fills it again at once.
+CREATE FUNCTION refill() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO fresh VALUES (8), (9); RETURN NULL; END $$
+CREATE FUNCTION empty_fresh() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN TRUNCATE fresh; RETURN NULL; END $$
+CREATE TABLE wipes (n int)
+CREATE TRIGGER empty_fresh AFTER INSERT ON wipes EXECUTE FUNCTION empty_fresh()
+DO $$ BEGIN CREATE TABLE fresh (n int PRIMARY KEY); INSERT INTO fresh VALUES (1), (2); CREATE TRIGGER refill AFTER TRUNCATE ON fresh EXECUTE FUNCTION refill(); INSERT INTO wipes VALUES (1); END $$
+TABLE fresh
+DROP TABLE fresh
+DO $$ BEGIN CREATE TABLE fresh AS SELECT 1 AS n; INSERT INTO wipes VALUES (1); END $$
+TABLE fresh
