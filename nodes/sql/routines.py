@@ -155,7 +155,9 @@ def inlined_by(entries: Catalog, caller: TableDef) -> list[TableDef]:
 
     generated = names_in(" ".join([column.default_sql for column in caller.columns if column.is_generated]))
     called = [used for used in entries.dependencies(caller) if used.kind in ROUTINES]
-    used = closure([each for each in called if caller.kind == EntryKind.INDEX or each.short_name in generated], used_by)
+    used = closure(
+        [entry for entry in called if caller.kind == EntryKind.INDEX or entry.short_name in generated], used_by
+    )
     # A body may also name the fields of its arguments.
     return used + closure([caller], entries.dependencies) if any(map(inlined_names, used)) else used
 

@@ -151,18 +151,18 @@ def with_additions(original: GatherPlan, additions: GatherPlan) -> GatherPlan:
     return _with_findings(original, original.tables + additions.tables, additions)
 
 
-def _with_findings(plan: GatherPlan, tables: list[IndexedTable], found: GatherPlan) -> GatherPlan:
+def _with_findings(plan: GatherPlan, tables: list[IndexedTable], extended: GatherPlan) -> GatherPlan:
     return replace(
         plan,
         tables=tables,
-        scans=found.scans,
-        rounds=found.rounds,
-        written=found.written,
-        references=found.references,
-        shown_keys=found.shown_keys,
-        sequences=found.sequences,
-        sets_sequences=found.sets_sequences,
-        volatile_reads=found.volatile_reads,
+        scans=extended.scans,
+        rounds=extended.rounds,
+        written=extended.written,
+        references=extended.references,
+        shown_keys=extended.shown_keys,
+        sequences=extended.sequences,
+        sets_sequences=extended.sets_sequences,
+        volatile_reads=extended.volatile_reads,
     )
 
 
