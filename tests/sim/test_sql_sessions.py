@@ -115,7 +115,7 @@ def test_a_known_read_stays_on_the_short_path_while_other_sessions_run_it(sql: s
         readers = [server.connect() for _ in range(8)]
         for reader in readers:
             reader.run(sql)
-        with patch.object(SessionRunner, "_fetch_rows", side_effect=AssertionError):
+        with patch.object(SessionRunner, "run_planned", side_effect=AssertionError):
             for reader in readers:
                 reader.send(sql)
             assert [reader.answers() for reader in readers] == [only(0)] * 8
