@@ -27,3 +27,14 @@ UPDATE items SET n = 1 WHERE id = 1500
 ALTER TABLE items ENABLE REPLICA TRIGGER note
 UPDATE items SET n = 2 WHERE id = 1500
 SELECT count(*), (SELECT sum(rate) FROM rates) FROM audit
+-- PostgreSQL keeps the plan of a key's action, which the next statement must see too.
+CREATE TABLE owners (id int PRIMARY KEY)
+CREATE TABLE pets (id int PRIMARY KEY, owner int REFERENCES owners ON DELETE CASCADE)
+CREATE TABLE farewells (owner int)
+CREATE FUNCTION farewell() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN INSERT INTO farewells VALUES (OLD.id); RETURN OLD; END $$
+CREATE TRIGGER farewell BEFORE DELETE ON owners FOR EACH ROW EXECUTE FUNCTION farewell()
+INSERT INTO owners SELECT generate_series(1, 2300)
+INSERT INTO pets SELECT n, n * 100 FROM generate_series(1, 23) AS n
+DELETE FROM owners WHERE id <= 1100
+DELETE FROM owners WHERE id <= 2200
+SELECT id, (SELECT count(*) FROM farewells) FROM pets

@@ -3,7 +3,8 @@ CREATE TABLE t (id INT PRIMARY KEY)
 INSERT INTO t VALUES (1)
 CREATE FUNCTION run(sql TEXT) RETURNS INT LANGUAGE plpgsql AS $$ BEGIN EXECUTE sql; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END $$
 SELECT run('SET debug_print_parse = off') -- refused
-SELECT run('RESET ALL') -- refused
+SELECT run('RESET ALL')
+SELECT run('RESET ALL; SET debug_print_parse = off') -- refused
 SELECT run('RESET ROLE') -- refused
 SELECT run('SET role = none') -- refused
 SELECT run('SET txstore.session = ''{}''') -- refused
