@@ -104,7 +104,6 @@ class ScratchTable:
         """
         name = self.table.sql_name
         script = [
-            "CALL txstore_resume_constraints()",
             f"GRANT SELECT ON {name} TO PUBLIC",  # the owner may have revoked that from itself
             f"SELECT {loader.act_as_owner_sql(name)}",
             query,
@@ -201,6 +200,7 @@ class ScratchTable:
         cases = " ".join([f"WHEN {condition} THEN {number}" for number, (_, condition) in enumerate(rules)])
         with self.opened(loadable):
             keys = {fetched.position: key for key, fetched in self.add(loadable).items()}
+            self._database.connection.run("CALL txstore_resume_constraints()")
             try:
                 verdicts = self._ask_as_owner(f"SELECT ctid, CASE {cases} ELSE -1 END FROM {table.sql_name}")
             except NotSupported as error:

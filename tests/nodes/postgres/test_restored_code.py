@@ -72,7 +72,8 @@ def test_definitions_that_postgresql_could_not_create_again_survive_a_restore_an
         "CREATE TABLE t (id int PRIMARY KEY, up int REFERENCES t, g int GENERATED ALWAYS AS (twice(tens(id))) STORED)",
         "CREATE UNIQUE INDEX by_tens ON t (tens(id))",
         "CREATE UNIQUE INDEX by_up ON t (up) WHERE id <> ALL ('{20}'::digit[])",
-        "ALTER TABLE t ADD EXCLUDE (twice(id) WITH =)",
+        "ALTER TABLE t ADD EXCLUDE USING gist (int4range(twice(id), twice(id) + 1) WITH &&)"
+        " WHERE (id <> ALL ('{20}'::digit[]))",
         "INSERT INTO t VALUES (10, 10), (20, 10)",
         "ALTER DOMAIN digit ADD CHECK (VALUE < 10)",
         "ALTER FUNCTION twice VOLATILE",
@@ -97,7 +98,9 @@ def test_definitions_that_postgresql_could_not_create_again_survive_a_restore_an
         client.execute("DROP DATABASE two", timeout=60)
     assert restore_from(client, archive, Target(table="t", database="one"), "copy")[:2] == (1, 2)
     one.execute(helper, timeout=60)
-    undo(client, commit(one, "DELETE FROM t"))
+    deletion = commit(one, "DELETE FROM t")
+    one.execute("INSERT INTO t VALUES (50)", timeout=60)  # the exclusion constraint must compare it with the old rows
+    undo(client, deletion)
     with pytest.raises(ConstraintViolation, match="by_up"):
         one.execute("INSERT INTO t VALUES (30, 10)", timeout=60)
 
