@@ -44,7 +44,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gather_rows: int = 10_000  # a scan that finds more rows on one shard goes through temporary files
     temp_bytes: int = 8 << 30  # the disk space for the temporary files of all statements on a node
     spool_idle_ms: int = 600_000  # the rest of a large result is deleted if nobody asks for it this long
-    table_cache_rows: int = 10_000  # tables are cached if SELECTs keep scanning this many rows, or loading 5 % of them
+    table_cache_rows: int = 10_000  # tables are cached if SELECTs keep scanning this many rows, or gather 5 % of them
     table_cache_bytes: int = 8 << 30  # the disk space for a node's cached tables
 
     @property
