@@ -12,8 +12,7 @@ from nodes.postgres.catalog.bodies import has_ddl
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.routines import withholding
 from nodes.sql import routines, text
-from nodes.sql.gather.planner import SEQUENCE_STATES
-from nodes.sql.schema import ROUTINES, EntryKind, TableDef
+from nodes.sql.schema import ROUTINES, TableDef
 
 # This finds a call whose sequence or setting is not a plain constant, or that changes the search path.
 _COMPUTES_NAME = re.compile(
@@ -33,7 +32,6 @@ class Reach(NamedTuple):
     names_catalogs: bool  # its own words name one of PostgreSQL's catalogs
     may_use_any_entry: bool  # it computes names, or reads the catalogs
     has_own_code: bool  # the caller is no superuser, and has written some of it (withholding.py)
-    sequence_ids: set[int] | None  # of those that it may use, or None if it may use any
 
 
 def load_reach(database: EmbeddedDatabase, sql: str, is_block: bool, names: set[str], written: set[str]) -> Reach:
@@ -62,16 +60,14 @@ def _load(database: EmbeddedDatabase, sql: str, is_block: bool, names: set[str],
             break
     scripts = [routine.script for routine in code]
     may_run_ddl = is_block or "execute" in words or any(map(has_ddl, scripts))
-    computes_names = any(map(_COMPUTES_NAME.search, [sql, *scripts]))
+    # The default of a column or a view may compute a name too.
+    computes_names = any(map(_COMPUTES_NAME.search, [sql, *[entry.script for entry in reached]]))
     refreshed = [entry for entry in reached if entry.is_materialized_view and "refresh" in words]
     in_queries = words.union(*[routines.names_in(view.script) for view in refreshed])
     may_use_any = may_run_ddl or computes_names or database.reads_catalogs(in_queries, reached)
     # For a statement that names pg_catalog, `referenced` returns all entries.
     loaded = [*reached, *(database.referenced({"pg_catalog"}) if may_use_any else ())]
     database.load([*database.referenced(in_text), *loaded])
-    all_texts = " ".join([sql, *[entry.script for entry in reached]]).lower()
-    may_use_any_sequence = may_use_any or any(name in all_texts for name in SEQUENCE_STATES)
-    sequence_ids = {entry.id for entry in reached if entry.kind == EntryKind.SEQUENCE}
     return Reach(
         reached,
         code,
@@ -80,5 +76,4 @@ def _load(database: EmbeddedDatabase, sql: str, is_block: bool, names: set[str],
         names_catalogs=database.reads_catalogs(words | in_text, []),
         may_use_any_entry=may_use_any,
         has_own_code=not database.is_admin and (is_block or withholding.has_own_code(database, reached, written)),
-        sequence_ids=None if may_use_any_sequence else sequence_ids,
     )

@@ -56,7 +56,7 @@ _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters o
 class CodeRun(Evaluation):
     """An evaluation that lets code use tables, and records what it does."""
 
-    _locked_ids: list[str] | None = None  # the further sequences that it has used; None until the statement has run
+    _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
 
     def discover(self, discovery: Discovery, is_external: bool, whole: set[int], expects_more_rows: bool) -> CodeResult:
         """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
@@ -412,17 +412,16 @@ class CodeRun(Evaluation):
             commands += self._forget_plans_commands()
         if self._guard.closed_ids:
             commands.append(Command(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})", scope=None))
-        if self._may_have_used_other_sequences():
-            commands.append(Command("CALL txstore_used_sequences(NULL)"))
+        commands.append(Command("CALL txstore_used_sequences(NULL)"))
         try:
             if self._enter is not None and not has_failed:
                 connection.send_ahead([*commands, *self._read_back_queries()])
-            used = self._run_own(commands)
+            (used,) = self._run_own(commands)
         except StoreError:  # the run may have left anything
             connection.close()
             raise
         self._has_left = True
-        self._locked_ids = texts(used[0])[0][0].split() if used else []
+        self._locked_ids = texts(used)[0][0].split()
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
         touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
@@ -440,11 +439,6 @@ class CodeRun(Evaluation):
         names = sorted(self._database.connection.planned_routines)
         self._database.vacuum.count_dead_entries(len(names))
         return [Command("CALL pg_catalog.txstore_forget_plans($1)", (json_text(names),))] if names else []
-
-    def _may_have_used_other_sequences(self) -> bool:
-        """Returns False if the code can only have drawn from those sequences of which its plan expects that."""
-        drawn = {sequence.id for sequence, count in self._plan.sequences if count}
-        return self._reach.sequence_ids is None or not self._reach.sequence_ids <= drawn
 
     def _cannot_count(self) -> bool:
         """Returns whether another run must follow anyway, so that comparing the tables would be wasted. That is so if

@@ -719,7 +719,10 @@ def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions
         return None
     scan = Scan(position, writes=True, row_mode=LockMode.NX if kind == PlanKind.UPDATE else LockMode.NONE)
     try:
-        equalities = [scope.equality(part) for part in expressions.conjuncts(query["jointree"]["quals"])]
+        parts = expressions.conjuncts(query["jointree"]["quals"])
+        for part in parts:
+            scope.translate(part)  # only then does its `=` mean the same on the shards, whatever its collation
+        equalities = [scope.equality(part) for part in parts]
         for operand, values in filter(None, equalities):
             if values and all(
                 value.is_source and types.family(value.type) == types.family(operand.type) for value in values
