@@ -47,3 +47,9 @@ def test_only_analyze_carries_out_a_write(session: SimSession) -> None:
 )
 def test_it_has_the_errors_of_execute(session: SimSession, call: str, sqlstate: str) -> None:
     assert session.run(f"EXPLAIN EXECUTE {call}") == session.run(f"EXECUTE {call}") == [sqlstate]
+
+
+@pytest.mark.parametrize("query", ["(VALUES (1))", "(TABLE t)", "((SELECT 1))"])
+def test_a_query_in_parentheses_is_no_list_of_options(session: SimSession, query: str) -> None:
+    assert session.run(f"PREPARE q AS {query}; EXPLAIN EXECUTE q", "DEALLOCATE q")[-2] == "EXPLAIN"
+    assert session.run(f"EXPLAIN {query}")[-1] == "EXPLAIN"

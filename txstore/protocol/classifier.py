@@ -82,7 +82,7 @@ def explain_length(words: list[str]) -> int:
     """Returns how many of a statement's tokens belong to EXPLAIN and its options."""
     if words[0] != "explain" or len(words) < 3:
         return 0
-    has_option_list = words[1] == "(" and ")" in words and words[2] not in ("select", "with")
+    has_option_list = words[1] == "(" and ")" in words and words[2] not in ("select", "with", "values", "table", "(")
     length = words.index(")") + 1 if has_option_list else 1
     while length < len(words) and words[length] in ("analyze", "analyse", "verbose"):
         length += 1
