@@ -32,11 +32,12 @@ CREATE FUNCTION pg_catalog.txstore_end_key(key anyelement) RETURNS anyelement SE
     RETURN CASE WHEN txstore_switch_times(false) THEN key END;
 END $$;
 
--- An open index keeps the bodies that it has inlined, even after their functions have changed. This makes it forget
--- them now, and again at a rollback.
+-- An open index and the CHECK of a domain keep the bodies that they have inlined, and the results of calls with constants,
+-- even after their functions have changed. This makes them forget these now, and again at a rollback.
 CREATE PROCEDURE pg_catalog.txstore_forget_inlined() SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
     UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE concat(indexprs, indpred) ~ ':funcid \d{5}');
+    UPDATE pg_constraint SET conenforced = conenforced WHERE contypid >= 16384 AND conbin::text ~ ':funcid \d{5}';
 END $$;
 
 -- Declares the users' functions with these names immutable, and those in the indexes of tables with these names

@@ -79,3 +79,9 @@ CREATE TABLE later (z int) -- refused
 CREATE DOMAIN picky AS int CHECK (VALUE > 1)
 CREATE OR REPLACE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT cardinality('{1}'::public.picky[]) + public.one()$$ -- refused
 DROP TABLE points
+-- Loading an index leaves no stub in the CHECK of a domain.
+CREATE FUNCTION tenfold(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT n * 10'
+CREATE DOMAIN capped AS int CHECK (VALUE <= tenfold(1))
+CREATE TABLE gauges (n int)
+CREATE INDEX ON gauges ((tenfold(n)::capped))
+SELECT 50::capped WHERE NULL::gauges IS NULL -- fails
