@@ -36,9 +36,9 @@ FOLDERS = (
 )  # fmt: skip
 SQL_MODULES = (
     "sql/binding.py", "sql/gather/access_paths.py", "sql/gather/changes.py", "sql/gather/costs.py",
-    "sql/gather/indexes.py", "sql/gather/rows.py", "sql/gather/scan_order.py", "sql/inline/evaluation.py",
-    "sql/inline/searches.py", "sql/inline/writes.py", "sql/keys.py", "sql/literals.py", "sql/prepare.py",
-    "sql/time_budget.py", "sql/values/text_format.py",
+    "sql/gather/indexes.py", "sql/gather/read_fragments.py", "sql/gather/rows.py", "sql/gather/scan_order.py",
+    "sql/inline/evaluation.py", "sql/inline/searches.py", "sql/inline/writes.py", "sql/keys.py", "sql/literals.py",
+    "sql/prepare.py", "sql/time_budget.py", "sql/values/text_format.py",
 )  # fmt: skip
 WORKER_MODULES = ("workers/kept_plans.py", "workers/pool.py")
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too

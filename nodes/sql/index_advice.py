@@ -22,7 +22,8 @@ from nodes.sql import tree
 from nodes.sql.gather import access_paths
 from nodes.sql.gather.access_paths import AccessPath
 from nodes.sql.gather.costs import best_index
-from nodes.sql.gather.reads import compared_of, index_search
+from nodes.sql.gather.read_fragments import compared_of
+from nodes.sql.gather.reads import index_search
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.outline import generic_filter, usable_equalities

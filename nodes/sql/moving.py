@@ -14,7 +14,8 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql.gather import indexes, reads, rows
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plans.gathered import IndexedTable

@@ -23,7 +23,7 @@ import msgspec
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.estimates import Frequencies, Histogram, Key, TableStatistics, key_expressions
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.reads import compared_of
+from nodes.sql.gather.read_fragments import compared_of
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.pushdown.expressions import joined
 from nodes.sql.schema import TableDef

@@ -11,9 +11,10 @@ from typing import Any, ClassVar, NamedTuple
 import msgspec
 
 from nodes.sql import versions
-from nodes.sql.gather import reads, rows
+from nodes.sql.gather import read_fragments, reads, rows
 from nodes.sql.gather.constraints import ForeignKeySide
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plans.bound import GatherStatement
@@ -96,7 +97,7 @@ class LocateChanged(msgspec.Struct, array_like=True, tag="locate changed"):
     def run(self, _: object = None) -> ReadPlan:
         table = self.gathered.plan.tables[0].table
         keys = [tuple(msgspec.msgpack.decode(change.key)) for change in parameter_of(self.gathered).rows]
-        return ReadPlan(self.context, table, reads.by_keys(self.context, table, keys), "by key")
+        return ReadPlan(self.context, table, read_fragments.by_keys(self.context, table, keys), "by key")
 
 
 class CountQuery(msgspec.Struct, array_like=True, tag="count query"):

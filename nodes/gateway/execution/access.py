@@ -42,7 +42,8 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes
 from nodes.sql.gather.changes import TableDelta, TableWriter
 from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_check
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_fragments import together
 from nodes.sql.gather.rows import Row
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.plans.bound import BoundStatement, GatherStatement

@@ -14,7 +14,7 @@ from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.postgres.execution.operands import BuildTokenQueries
 from nodes.sql.gather import token_searches
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.steps import LimitCandidates, PlanRead
 from nodes.sql.gather.token_queries import QueryUnion
 from nodes.sql.gather.token_searches import Candidates

@@ -14,7 +14,8 @@ from nodes.gateway.execution.shard_reads import Fetched
 from nodes.gateway.execution.state import Execution
 from nodes.postgres.routines.lookups import ExpectedLookup, KeySource
 from nodes.sql.gather.planner import without_ddl
-from nodes.sql.gather.reads import ReadPlan, context_of
+from nodes.sql.gather.read_context import context_of
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.plans.gathered import EqualityFilter, IndexedTable, Scan

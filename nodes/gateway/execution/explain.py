@@ -27,7 +27,7 @@ from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.gateway.failures.errors import StalePlan
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather.reads import together
+from nodes.sql.gather.read_fragments import together
 from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.plans.inline import InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.plans.kinds import EXPLAIN_COLUMNS, ExplainFormat, PlanKind

@@ -11,7 +11,8 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.sql.gather.aggregates import AggregateEntries, AggregateRows, Fragments
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import IndexLookup, PlanRead
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.pushdown import Aggregation

@@ -19,7 +19,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import try_inline
 from nodes.sql.fragments import ShardRows
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.inline.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.inline.searches import SelectRun, search_operators
 from nodes.sql.inline.writes import ChangeRun, InsertRun, UpdateRun

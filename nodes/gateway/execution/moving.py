@@ -11,7 +11,7 @@ from nodes.gateway.execution.supply_loop import evaluate
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.execution.moving import ClearRows, DescribeRemoved, MoveRows
 from nodes.sql import sequences
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.moving import Matches, MatchRows, RowSearch
 from nodes.sql.schema import SequenceState
 from txstore.protocol.requests import Result

@@ -22,7 +22,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.tasks import Future, Task
 from nodes.recorders.trace import AttemptRecord
-from nodes.sql.gather.reads import FragmentsByShard
+from nodes.sql.gather.read_context import FragmentsByShard
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.requests import TxnState, TxnStatus

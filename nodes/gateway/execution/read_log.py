@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from nodes.sql.fragments import Fragment, ShardRows
-from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
+from nodes.sql.gather.read_context import FragmentsByShard
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.schema import TableDef
 

@@ -28,7 +28,7 @@ from nodes.postgres.routines.changed_rows import PlanChanges, SearchChanged, Wri
 from nodes.postgres.routines.checkpoints import ChangedModes, ChangedSequence, ChangedTable, Recording, Step
 from nodes.postgres.routines.replay import Replayed, ReplayFailure
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.interruptions import STOPPED
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.moving import Matches, RowSearch

@@ -20,7 +20,8 @@ from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import NewRows, RereadRows
 from nodes.sql.interruptions import stopped_statement

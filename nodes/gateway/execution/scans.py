@@ -25,7 +25,8 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather import scan_order
 from nodes.sql.gather.ordered_ranges import FirstRows, Window
 from nodes.sql.gather.planner import searches_index
-from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
+from nodes.sql.gather.read_context import ReadContext, context_of
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import CountOwnResults, EstimateScans, PlanRead, TakeTopN
 from nodes.sql.locks import WaitPolicy
 from nodes.sql.plans.bound import GatherStatement

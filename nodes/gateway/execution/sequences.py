@@ -35,7 +35,9 @@ from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.tasks import Deadlines, Future, Task
 from nodes.sql import sequences
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_fragments import by_keys
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.schema import SequenceState, TableDef

@@ -24,10 +24,11 @@ from nodes.gateway.execution.statements import StatementProcessor, decoded, try_
 from nodes.gateway.failures.errors import table_changed
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.sql.fragments import Fragment, ShardRows
-from nodes.sql.gather import reads, rows
+from nodes.sql.gather import read_fragments, rows
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.costs import Estimator
-from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
+from nodes.sql.gather.read_context import FragmentsByShard
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
@@ -336,10 +337,10 @@ class ShardReads:
         if writer is None or not lookups:
             await self.run(step)
             return list(checks)
-        parents = reads.together([plan.parts for _, plan in lookups])
+        parents = read_fragments.together([plan.parts for _, plan in lookups])
         self._rounds = CheckingAccess(writer, parents)
         try:
-            answers = await self.run(reads.together([step, parents]))
+            answers = await self.run(read_fragments.together([step, parents]))
         finally:
             self._rounds = self.access
         of_parents = {shard: iter(answers[shard][len(step.get(shard, ())) :]) for shard in parents}
@@ -429,7 +430,7 @@ class ShardReads:
 
         Raises an overflow if they are too many.
         """
-        parts = reads.together([plan.parts for plan in plans])
+        parts = read_fragments.together([plan.parts for plan in plans])
         begun = self.statements.clock_us()
         try:
             by_shard = await self.run(parts, at_snapshot) if parts else {}

@@ -25,7 +25,7 @@ from nodes.gateway.statistics.collector import StatementStatistics
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.inline.writes import InsertRun, UpdateRun
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.inline import InlineInsert, InlineUpdate

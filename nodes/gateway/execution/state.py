@@ -18,7 +18,7 @@ from nodes.gateway.execution.shard_reads import EarlierReads, ShardReads
 from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.requests import Result

@@ -37,7 +37,8 @@ from nodes.sql.conversion import UNCONVERTED
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather.costs import StatisticsSource
 from nodes.sql.gather.keyed_writes import written_keys
-from nodes.sql.gather.reads import VALUE_BYTES, ReadContext
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import VALUE_BYTES
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.inline.writes import UpdateRun

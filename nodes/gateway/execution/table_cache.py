@@ -32,7 +32,7 @@ from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.fragments import FeedPart, FeedScan, Fragment
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.plans.bound import BoundStatement

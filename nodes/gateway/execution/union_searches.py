@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from nodes.core.limits import is_overflow
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.sql.gather import union_choice
-from nodes.sql.gather.reads import ReadContext, ReadPlan, context_of
+from nodes.sql.gather.read_context import ReadContext, context_of
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import PlanRead
 from nodes.sql.gather.union_choice import ChooseUnions, FoundKeys, UniteKeys
 from nodes.sql.plans.bound import GatherStatement

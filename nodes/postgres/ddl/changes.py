@@ -73,7 +73,7 @@ from nodes.sql.ddl.system import is_system_change, plan_system_change
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.interruptions import FIRES_TRIGGERS
 from nodes.sql.privileges import PUBLIC_DROPPED

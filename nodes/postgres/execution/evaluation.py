@@ -53,7 +53,9 @@ from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import SpoolCursor
-from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.read_fragments import by_keys
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plans.bound import GatherStatement

@@ -25,7 +25,7 @@ from nodes.postgres.execution.scratch_table import ScratchTable, is_stale
 from nodes.postgres.loader import FetchedRow
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import rows
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.moving import Matches, RowSearch, matched_rows
 from nodes.sql.plans.bound import GatherStatement

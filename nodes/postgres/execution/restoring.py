@@ -20,7 +20,7 @@ from nodes.postgres.worker import with_database
 from nodes.sql import versions
 from nodes.sql.gather import indexes
 from nodes.sql.gather.changes import TableDelta
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.schema import NO_LAYER, TableDef

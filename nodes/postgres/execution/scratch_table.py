@@ -19,7 +19,7 @@ from nodes.postgres.loader import FetchedRow
 from nodes.sql.gather import changes, indexes
 from nodes.sql.gather.changes import Deltas
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.gathered import GatherPlan

@@ -20,7 +20,8 @@ from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.constraints import ForeignKeySide, sides_of
 from nodes.sql.gather.planner import without_ddl
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows, Row, key_of
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.gathered import IndexedTable

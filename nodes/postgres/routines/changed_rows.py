@@ -26,7 +26,7 @@ from nodes.postgres.routines.versions import fields_of
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import changes
 from nodes.sql.gather.nested import NestedPlanner
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.rows import Row
 from nodes.sql.moving import Matches, RowSearch, matched_rows
 from nodes.sql.plans.bound import GatherStatement

@@ -27,7 +27,7 @@ from nodes.sql.ddl.diff import SchemaDiff
 from nodes.sql.ddl.introspection import PgColumn
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck
 from nodes.sql.gather.planner import without_ddl
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.plans.gathered import IndexedTable
 from nodes.sql.pushdown.planner import may_exceed_page
 from nodes.sql.schema import EntryKind, ForeignKeyDef, TableDef

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from nodes.sql.binding import snapshot_of
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather import access_paths, costs, reads
+from nodes.sql.gather import access_paths, costs, read_fragments
 from nodes.sql.gather.estimates import UNKNOWN
-from nodes.sql.gather.reads import FragmentsByShard
+from nodes.sql.gather.read_context import FragmentsByShard
 from nodes.sql.gather.steps import IndexLookup, PlanRead
 from nodes.sql.locks import Lock, LockMode
 from nodes.sql.schema import TableDef
@@ -53,7 +53,7 @@ class AggregateEntries(msgspec.Struct, array_like=True, tag="aggregate entries")
         read = self.read
         table = read.stored.table
         row_filter = read.row_filter()
-        if row_filter.is_empty or len(read.values) > reads.MAX_VALUES:
+        if row_filter.is_empty or len(read.values) > read_fragments.MAX_VALUES:
             return None
         statistics = read.statistics if costs.is_known(read.statistics) else UNKNOWN
         paths = access_paths.candidates(read.stored, row_filter)[1:]
@@ -65,7 +65,9 @@ class AggregateEntries(msgspec.Struct, array_like=True, tag="aggregate entries")
             if len(prefixes[0]) < path.depth or entries > max(costs.MAX_ENTRIES, MAX_SHARE * statistics.rows):
                 continue
             (entry_filter,) = access_paths.entry_filters(path, row_filter, is_limited=False)
-            searches = reads.read(read.context, index, access_paths.encoded_prefixes(path, prefixes), entry_filter)
+            searches = read_fragments.read(
+                read.context, index, access_paths.encoded_prefixes(path, prefixes), entry_filter
+            )
             # The pushdown of a single shard computes the whole result, and cannot be merged.
             if _has_single_fragments(searches) and (len(searches) == 1 or len(self.pushed) > 1):
                 pushed = next(iter(self.pushed.values()))

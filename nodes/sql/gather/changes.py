@@ -19,9 +19,10 @@ from typing import Any
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather import duplicates, indexes, reads
+from nodes.sql.gather import duplicates, indexes, read_fragments
 from nodes.sql.gather.constraints import CheckReason, ConstraintCheck, ForeignKeySide, sides_of
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import Tuples
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.locks import Lock, LockMode
@@ -111,7 +112,7 @@ class TableWriter:
         self._locks_pointers = table.is_searched_by_pointer
         head = f"DELETE FROM {table.physical}"
         self._delete = (
-            f"{head} WHERE {reads.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
+            f"{head} WHERE {read_fragments.one_of([table.columns[position].sql for position in self._identity], 1, 0)}"
         )
         self._condition = len(head), len(self._delete)
         assignments = [f"{column.sql} = ?{number}" for number, column in enumerate(table.columns, 1)]
@@ -158,7 +159,8 @@ class TableWriter:
         the commit that has inserted it. So a first fragment waits for the `pointer_lock` of that transaction.
         """
         head = f"DELETE FROM {self.table.physical}"
-        sql = f"{head} WHERE {reads.one_of([column.sql for column in indexes.pointer_columns(self.table)], 1, 0)}"
+        pointer = [column.sql for column in indexes.pointer_columns(self.table)]
+        sql = f"{head} WHERE {read_fragments.one_of(pointer, 1, 0)}"
         intention = Lock(self.table.id, b"", LockMode.IX)
         pieces = []
         for shard, (of_shard, paths) in self._places(pointers, context.shards).items():
@@ -199,7 +201,7 @@ class TableWriter:
         return fragment
 
 
-_writer_of = lru_cache(maxsize=reads.MAX_CACHED_TABLES)(TableWriter)
+_writer_of = lru_cache(maxsize=read_fragments.MAX_CACHED_TABLES)(TableWriter)
 
 
 def steps(
@@ -291,7 +293,7 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
     )
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
-        yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
+        yield ReadPlan(context, table, read_fragments.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
         is_compared = not detail.is_lossless and detail.timing == ConstraintTiming.IMMEDIATE
@@ -303,7 +305,11 @@ def with_same_keys(context: ReadContext, table: TableDef, entries: TableDelta) -
     """Returns the read of the rows that have the unique keys of an index's new entries."""
     index = entries.table
     return ReadPlan(
-        context, table, reads.by_keys(context, index, _unique_keys(entries)), f"by index {index.local_name}", index
+        context,
+        table,
+        read_fragments.by_keys(context, index, _unique_keys(entries)),
+        f"by index {index.local_name}",
+        index,
     )
 
 

@@ -15,8 +15,9 @@ from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
-from nodes.sql.gather import duplicates, indexes, reads, rows
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather import duplicates, indexes, read_fragments, reads, rows
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.keys import encoder
@@ -154,11 +155,13 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         """
         index = self.constraint
         if self.needs_postgres:
-            parts = reads.by_keys(self.context, index, keys)
+            parts = read_fragments.by_keys(self.context, index, keys)
             access_path = f"by index {index.name}"
             return self._next(keys, ReadPlan(self.context, self.child.table, parts, access_path, index))
         if self.step == 0:
-            return self._next(keys, ReadPlan(self.context, index, reads.by_keys(self.context, index, keys), "by key"))
+            return self._next(
+                keys, ReadPlan(self.context, index, read_fragments.by_keys(self.context, index, keys), "by key")
+            )
         width = len(indexes.detail_of(index).keys)
         for key, count in Counter(tuple(entry[:width]) for entry in rows.unpack(index, self.read_rows)).items():
             if count > 1:

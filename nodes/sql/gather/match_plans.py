@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 from msgspec.structs import replace
 
-from nodes.sql.gather import costs, ordered_ranges, reads, rows
+from nodes.sql.gather import costs, ordered_ranges, read_fragments, rows
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead
@@ -52,7 +52,7 @@ class PlanMatches(msgspec.Struct, array_like=True, tag="plan matches"):
         count, offset = ComputeValues(self._first.limit, self.read.values).run()
         wanted = (count or 0) + (offset or 0)
         # With too many parameters, a fragment leaves out some conditions.
-        if not 0 < (count or 0) <= wanted <= MAX_WANTED or len(self.read.values) > reads.MAX_VALUES // 2:
+        if not 0 < (count or 0) <= wanted <= MAX_WANTED or len(self.read.values) > read_fragments.MAX_VALUES // 2:
             return None
         if self.tries > 1:
             keys = [key for key, packed in self.unfinished if self._count(key, packed) < wanted]
@@ -83,7 +83,7 @@ class PlanMatches(msgspec.Struct, array_like=True, tag="plan matches"):
         read = self.read
         if self._first.column < 0:
             return True
-        compared = reads.compared_of(read.stored.table, self._first.column)
+        compared = read_fragments.compared_of(read.stored.table, self._first.column)
         row_filter = read.row_filter()
         if row_filter.is_empty or not costs.is_known(read.statistics):
             return False
@@ -101,7 +101,7 @@ class PlanMatches(msgspec.Struct, array_like=True, tag="plan matches"):
         equal = [equality for equality in scan.equal if equality.source is None]
         if first.column >= 0:
             type = table.columns[first.column].type
-            equal.insert(0, EqualityFilter(reads.compared_of(table, first.column), type, first.column, [key]))
+            equal.insert(0, EqualityFilter(read_fragments.compared_of(table, first.column), type, first.column, [key]))
         # One more row shows whether the last one has ties.
         limit = (wanted + (not first.is_full_order)) * ordered_ranges.LIMIT_GROWTH ** (self.tries - 1)
         return replace(

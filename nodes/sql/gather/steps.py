@@ -14,10 +14,11 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
-from nodes.sql.gather import changes, indexes, ordered_ranges, reads, rows, scan_order
+from nodes.sql.gather import changes, indexes, ordered_ranges, read_fragments, reads, rows, scan_order
 from nodes.sql.gather.estimates import UNKNOWN, TableStatistics
 from nodes.sql.gather.ordered_ranges import Window
-from nodes.sql.gather.reads import VALUE_BYTES, FragmentsByShard, ReadContext, ReadPlan
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
+from nodes.sql.gather.reads import VALUE_BYTES, ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.token_searches import Candidates, max_candidates
@@ -241,7 +242,7 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
         keys = [indexes.row_key(self.index, entry) for entry in rows.unpack(self.index, self.entries)]
         conjuncts, params = self.residual or ([], [])
         row_filter = RowFilter([], conjuncts, params, projection=self.projection)
-        return reads.read(self.context, self.table, keys, row_filter) if keys else {}
+        return read_fragments.read(self.context, self.table, keys, row_filter) if keys else {}
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
@@ -258,7 +259,7 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
         return sum(map(len, self.packed))
 
     def run(self, _: object = None) -> FragmentsByShard:
-        return reads.by_keys(
+        return read_fragments.by_keys(
             self.context, self.table, [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
         )
 

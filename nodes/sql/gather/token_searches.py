@@ -16,9 +16,10 @@ from math import sqrt
 import msgspec
 
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather import costs, indexes, reads, rows, tokens
+from nodes.sql.gather import costs, indexes, read_fragments, rows, tokens
 from nodes.sql.gather.estimates import TableStatistics
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import MAX_LOOKUP_KEYS, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.token_queries import TokenQuery
@@ -99,7 +100,7 @@ def read_plan(context: ReadContext, index: TableDef, query: TokenQuery, limit: i
         f"{start} = {UNCOMMITTED} LIMIT ?2)",
         params,
         [(index.id, index.version)],
-        reads.locks_of(context, index, [[]]),
+        read_fragments.locks_of(context, index, [[]]),
         writes=False,
         snapshot_sql=f"{start} > ?{len(params) + 1} LIMIT ?2)",
         rows=None if context.wait == WaitPolicy.WAIT else RowLocks(context.mode, context.wait, 0),

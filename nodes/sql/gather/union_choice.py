@@ -15,7 +15,8 @@ import msgspec
 
 from nodes.sql.gather import costs, rows
 from nodes.sql.gather.estimates import TableStatistics
-from nodes.sql.gather.reads import VALUE_BYTES, compared_of
+from nodes.sql.gather.read_fragments import compared_of
+from nodes.sql.gather.reads import VALUE_BYTES
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, fixed_values

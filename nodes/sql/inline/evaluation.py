@@ -18,7 +18,7 @@ import apsw
 from nodes.sql.fragments import ShardRows
 from nodes.sql.gather import rows
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.rows import Row
 from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.plans.bound import GatherStatement

@@ -27,11 +27,11 @@ from math import prod
 from nodes.sql import sizes
 from nodes.sql.binding import column_list, snapshot_of
 from nodes.sql.fragments import Fragment
-from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, reads, scan_order
+from nodes.sql.gather import access_paths, costs, indexes, ordered_ranges, read_fragments, scan_order
 from nodes.sql.gather.access_paths import AccessPath
 from nodes.sql.gather.costs import NO_ESTIMATOR, Choice
 from nodes.sql.gather.ordered_ranges import FirstRows, Window
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.row_filters import RowFilter, Tuples, shape_of
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.steps import ComputeValues, comparable_values, filter_of, fixed_values
@@ -67,9 +67,9 @@ class Lookup:
         self._conjuncts = list(row_filter.conjuncts)
         self._lists = [compared for compared, _ in row_filter.equal]
         self._keyed = [table.columns[position].sql for position in table.primary_key[:depth]]
-        self._stops_early = reads.reads_first_keys(table, row_filter)
-        self._is_index_range = not depth and reads.reads_index_range(table, row_filter)
-        self._is_scan = not (self._keyed or self._stops_early or reads.has_key_range(table, row_filter))
+        self._stops_early = read_fragments.reads_first_keys(table, row_filter)
+        self._is_index_range = not depth and read_fragments.reads_index_range(table, row_filter)
+        self._is_scan = not (self._keyed or self._stops_early or read_fragments.has_key_range(table, row_filter))
         self._texts: dict[tuple[int, ...], tuple[str, str, tuple[int, int]]] = {}
 
     def fragments(
@@ -90,7 +90,7 @@ class Lookup:
         values = values[: self.value_count] + [value for listed in lists for value in listed]
         lengths = [len(listed) for listed in lists]
         fragments = {}
-        for name, (shard_keys, locks) in reads.route(context, self.table, keys).items():
+        for name, (shard_keys, locks) in read_fragments.route(context, self.table, keys).items():
             # One more row than `max_rows` shows that the shard has too many.
             skipped, count = (0, self.max_rows + 1) if window is None else window.share_of(name)
             fragments[name] = self._fragment(context, shard_keys, locks, values, lengths, skipped, count)
@@ -107,8 +107,10 @@ class Lookup:
         count: int,
     ) -> Fragment:
         table = self.table
-        has_few_keys = bool(self._keyed) and len(values) + len(keys) * len(self._keyed) < reads.MAX_KEYS_ON_LOOP
-        keys = reads.padded(context, keys)
+        has_few_keys = (
+            bool(self._keyed) and len(values) + len(keys) * len(self._keyed) < read_fragments.MAX_KEYS_ON_LOOP
+        )
+        keys = read_fragments.padded(context, keys)
         shape = (len(keys), *lengths)
         if shape not in self._texts:
             if len(self._texts) >= MAX_TEXTS:
@@ -119,7 +121,7 @@ class Lookup:
         fragment = Fragment(context.statement, sql, params, [(table.id, table.version)], locks, False, snapshot_sql)
         fragment.condition = condition
         fragment.point = has_few_keys and len(self._keyed) == len(table.primary_key)
-        stops_early = self._stops_early and skipped + count <= reads.MAX_KEYS_ON_LOOP
+        stops_early = self._stops_early and skipped + count <= read_fragments.MAX_KEYS_ON_LOOP
         fragment.is_narrow = has_few_keys or stops_early or (self._is_index_range and not skipped)
         fragment.is_scan = self._is_scan
         if context.wait != WaitPolicy.WAIT:
@@ -133,12 +135,12 @@ class Lookup:
         count = self.value_count
         for compared, length in zip([*self._lists, self._keyed], [*lengths, key_count], strict=True):
             if compared:
-                conjuncts.append(reads.one_of(compared, length, count))
+                conjuncts.append(read_fragments.one_of(compared, length, count))
                 count += length * len(compared)
         where = f" WHERE {joined('AND', conjuncts)}" if conjuncts else ""
         limit = f" LIMIT ?{count + 1}"
         if self.order:
-            order = ", ".join([reads.sort_key_sql(table, key) for key in self.order])
+            order = ", ".join([read_fragments.sort_key_sql(table, key) for key in self.order])
             limit = f" ORDER BY {order}{limit} OFFSET ?{count + 2}"
             count += 1
         head = f"SELECT * FROM (SELECT {column_list(table)} FROM "

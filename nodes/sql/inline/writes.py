@@ -22,7 +22,8 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import TableDelta, TableWriter
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.gather.reads import FragmentsByShard, ReadContext, by_keys, together
+from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
+from nodes.sql.gather.read_fragments import by_keys, together
 from nodes.sql.gather.rows import Row
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
@@ -225,7 +226,7 @@ class InsertRun(PlanRun):
         remaining = {shard: iter(results) for shard, results in answers.items()}
         free = list(range(len(deltas[0].added)))
         for delta, lookup in zip(deltas, lookups, strict=True):
-            # A read answers with one row, whose second value has the packed rows (gather/reads.py).
+            # A read answers with one row, whose second value has the packed rows (read_fragments.py).
             packed = [next(remaining[shard]).rows[0][1] for shard, fragments in lookup.items() for _ in fragments]
             taken = {rows.key_of(delta.table, row) for row in rows.unpack(delta.table, packed)}
             free = [number for number in free if rows.key_of(delta.table, delta.added[number]) not in taken]

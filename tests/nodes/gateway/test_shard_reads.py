@@ -12,7 +12,7 @@ from nodes.gateway.execution.statements import Rows
 from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.tasks import Task
 from nodes.sql.fragments import ShardRows
-from nodes.sql.gather.reads import FragmentsByShard
+from nodes.sql.gather.read_context import FragmentsByShard
 from txstore.errors import SnapshotTooOld, StoreError, TooLarge
 
 

@@ -14,7 +14,7 @@ from nodes.postgres.client.prepared import Command
 from nodes.postgres.client.temp_files import space
 from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.worker import process
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from tests.nodes.sql.differential import REFUSED, difference
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.worker import with_database
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from tests.nodes.sql.differential import difference, gathered
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge

@@ -9,7 +9,7 @@ from typing import Any
 
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.gather import changes, indexes, rows, token_searches, tokens
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.token_queries import TokenQuery
 from nodes.sql.images import Image
 from nodes.sql.schema import SHARD_SLOTS, TEXT, Change, EntryKind, IndexDef, IndexKey, KeyTokens, TableDef, TokenKind

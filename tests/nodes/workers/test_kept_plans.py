@@ -8,7 +8,7 @@ from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.execution.external import EvaluateExternal
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.routines.discovery import Discovery
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.plans.bound import GatherStatement
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.sql.shard_map import ShardMap

@@ -25,7 +25,8 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import DdlRequest
 from nodes.sql.gather import reads
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.read_context import ReadContext
+from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import RereadRows

@@ -21,7 +21,7 @@ from nodes.gateway.failures.errors import StalePlan
 from nodes.sql import sequences
 from nodes.sql.ddl.databases import template_changed
 from nodes.sql.gather import reads
-from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.row_filters import RowFilter
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import InsertRows, PlanRead
