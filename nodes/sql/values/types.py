@@ -321,7 +321,7 @@ def result_parser(type: str) -> Converter:
         try:
             return decode(parse(text))
         except NotSupported:  # a result may hold a time that no column can
-            return text
+            return text.replace(" ", "T", 1) if type == schema.TIMESTAMP else text
 
     return parse if decode is None else convert
 
