@@ -70,8 +70,8 @@ CREATE PROCEDURE pg_catalog.txstore_refuse_namesakes(schema name) LANGUAGE plpgs
     END LOOP;
 END $$;
 
--- PostgreSQL never looks for a function, a cast or an operator in its own temporary schema, and definers rely on that.
--- So nothing in ours may take the place of one. A call such as uuid(text) may be a cast.
+-- PostgreSQL looks only for relations and types in its own temporary schema, and definers rely on that.
+-- So nothing else in ours may take the place of another object. A call such as uuid(text) may be a cast.
 CREATE FUNCTION pg_catalog.txstore_refuse_hiding(schema oid) RETURNS void STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE functions name[] := ARRAY(SELECT proname FROM pg_proc WHERE oid >= 16384 AND pronamespace = schema);
@@ -83,11 +83,15 @@ DECLARE functions name[] := ARRAY(SELECT proname FROM pg_proc WHERE oid >= 16384
     LOOP
         RAISE feature_not_supported USING MESSAGE = format('a temporary function or type named like the function %I: rename it', hidden);
     END LOOP;
-    IF schema IN (SELECT collnamespace FROM pg_collation WHERE oid >= 16384
-        UNION ALL SELECT cfgnamespace FROM pg_ts_config UNION ALL SELECT dictnamespace FROM pg_ts_dict)
-    THEN
-        RAISE feature_not_supported USING MESSAGE = 'code beside a temporary collation or text search object: drop that';
-    END IF;
+    FOR hidden IN WITH objects (class, id, name, home) AS NOT MATERIALIZED (
+            SELECT tableoid, oid, collname, collnamespace FROM pg_collation
+            UNION ALL SELECT tableoid, oid, cfgname, cfgnamespace FROM pg_ts_config
+            UNION ALL SELECT tableoid, oid, dictname, dictnamespace FROM pg_ts_dict)
+        SELECT name FROM objects WHERE id >= 16384 AND home = schema
+            AND (class, name) IN (SELECT class, name FROM objects WHERE home::regnamespace::text !~ '^pg_temp')
+    LOOP
+        RAISE feature_not_supported USING MESSAGE = format('a temporary collation or text search object named like %I: rename it', hidden);
+    END LOOP;
 END $$;
 
 -- Until the rollback, routines with a search path of their own find the temporary schema too.

@@ -425,6 +425,9 @@ def test_a_check_that_finds_its_domain_in_a_row_does_not_run_as_the_login(mallor
 
 
 def test_a_temporary_collation_does_not_get_into_a_definer(mallory):
+    mallory.execute("CREATE COLLATION pg_temp.own (provider = icu, locale = 'en')")
+    mallory.execute("CREATE FUNCTION mine.is_less() RETURNS bool LANGUAGE plpgsql AS $$ BEGIN RETURN 'B' < 'a'; END $$")
+    assert mallory.execute("""SELECT mine.is_less(), 'B' < 'a' COLLATE pg_temp.own""").fetchone() == (True, False)
     mallory.execute("""CREATE COLLATION pg_temp."C" (provider = icu, locale = 'en')""")
     with pytest.raises(psycopg.NotSupportedError, match="temporary collation"):
         mallory.execute("DO $$ BEGIN END $$")
