@@ -137,7 +137,7 @@ def table_path(table: TableDef, row_filter: RowFilter) -> AccessPath:
         path.is_bounded = True
     path.order = list(row_filter.order)
     path.is_full_order = row_filter.is_full_order
-    path.is_ordered = not path.order or path.order[0].column in (table.primary_key[0], *table.primary_key[depth:][:1])
+    path.is_ordered = not path.order or path.order[0].column in table.primary_key[:1] + table.primary_key[depth:][:1]
     path.is_exact = row_filter.is_complete  # the shards apply all conditions that they have
     return path
 
