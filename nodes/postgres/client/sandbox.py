@@ -55,7 +55,7 @@ _HARMLESS_SETTING = re.compile(
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')
 # A *utility statement* is any that is not a query, such as DDL or SET. These ones are refused with their own advice.
 _NAMES = {
-    "VARIABLESETSTMT": "this SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
+    "VARIABLESETSTMT": "this SET or RESET in a function or a DO block: send it by itself before the statement",
     "CONSTRAINTSSETSTMT": "this SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
 }
 

@@ -27,7 +27,7 @@ from nodes.postgres.routines.recorder import Recorder
 from nodes.postgres.session.context import set_role_sql
 from nodes.sql.schema import ROUTINES
 from txstore.errors import NotSupported
-from txstore.protocol.database_commands import resolve_search_path
+from txstore.protocol.database_commands import is_database_command, resolve_search_path
 from txstore.protocol.lexer import split_statements, words_of
 from txstore.protocol.requests import CONTEXT_SETTINGS, StatementContext, TimeSettings
 
@@ -169,8 +169,8 @@ class ReplayRecorder(Recorder):
         is_recorded = record.executed in stack if record.executed else utility == _FILLS_TABLE
         if not is_recorded or len(commands) != 1 or commands[0] not in SCHEMA_CHANGES:
             return super()._on_utility(utility, stack)
-        if is_on_database(record.sql):
-            return "privileges ON DATABASE in a function or a DO block: send the statement by itself"
+        if is_on_database(record.sql) or is_database_command(record.sql):
+            return "a change of a database or its privileges in a function or a DO block: send the statement by itself"
         temp_schema = self._database.context.temp_schema
         is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
         if is_misplaced and commands == ["create"]:

@@ -159,7 +159,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
             and effect.name in _SHAPE_PLANS
         ):
             raise NotSupported(
-                f"set_config of {effect.name} in a statement that writes or skips rows: use SET before it"
+                f"a change of {effect.name} within a statement that writes or skips rows: use SET before it"
             )
         unlocks_later = unlocks_later or (effect.kind == EffectKind.UNLOCK and effect.name != "")
         # As in PostgreSQL, no exception undoes the calls on a session's advisory locks.
