@@ -521,7 +521,7 @@ class WorkerPool:
                 self._wake_by(pending.deadline)
             else:
                 self._abandon(pending)
-                pending.end(None, StoreError.of(STATEMENT_TIMEOUT))
+                self._loop.call_soon(pending.end, None, StoreError.of(STATEMENT_TIMEOUT))  # in case its callback fails
         for worker in list(self._workers):
             if worker.due > now:
                 self._wake_by(worker.due)
