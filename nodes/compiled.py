@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -43,10 +44,10 @@ def is_running() -> bool:
 
 
 def use_sources() -> None:
-    """Selects the sources, because compiled code ignores monkey patches. Call it before any other import of `nodes`."""
-    import nodes
-
-    nodes.__path__ = [str(SOURCE_DIR)]
+    """Selects the sources for all later imports, because compiled code ignores monkey patches."""
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] == "nodes" and hasattr(module, "__path__"):  # Django's settings import some packages
+            module.__path__ = [str(ROOT.joinpath(*name.split(".")))]
 
 
 def search_path(default: list[str]) -> list[str]:
