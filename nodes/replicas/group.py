@@ -45,6 +45,7 @@ from nodes.recorders.trace import TraceRecorder
 from nodes.replicas.balancer import Balancer
 from nodes.replicas.consistency_check import ConsistencyChecker
 from nodes.replicas.disk_monitor import DiskMonitor
+from nodes.replicas.elections import ElectionReporter
 from nodes.replicas.handover import HandoverRequests
 from nodes.replicas.interfaces import LocalNode
 from nodes.replicas.loader import ReplicaLoader
@@ -122,6 +123,7 @@ class Group:
         self.lock_waits = LockWaits(self, driver.counts.lock_waits, driver.env.monotonic_ms)
         self.load = LoadMeter()
         self.elections_won = 0
+        self._elections = ElectionReporter(name, driver.node, driver.log)
         self._started_at = driver.now
         self.node = driver.node
         self.served_epoch = 0  # the epoch in which this replica serves as the leader, or 0
@@ -297,6 +299,8 @@ class Group:
 
     def on_peer_lost(self, peer: int) -> None:
         self.wake()
+        if peer == self.leader:
+            self._elections.on_leader_disconnected(peer)
         self.log.on_peer_lost(peer)
         if peer == self.preferred:
             self.rebalancer.on_unreachable()
@@ -306,7 +310,9 @@ class Group:
         """Advances the timers of the log, the state machine and the background jobs. `clock_ms` is the node's wall
         time.
         """
+        earlier_leader = self.leader
         self.log.tick(clock_ms)
+        self._elections.after_tick(self.log, earlier_leader)
         self.check_leadership()
         self._serve()
         # A serving leader returns the group to its preferred leader when the rebalancer says so.
@@ -591,4 +597,5 @@ class Group:
             self.rebalancer.begin(self.log.was_transferred)
             self.machine.become_leader()
             self.elections_won += 0 if self.log.was_transferred else 1
+            self._elections.on_serving(self.log)
             self.driver.events.record(EventKind.BECAME_LEADER, self.node, self.group)
