@@ -4,7 +4,7 @@ Each layer imports only those below it:
 
     sessions/                               holds SQL sessions, which make requests
     gateway.py                              admits requests and delivers messages
-    remote_requests.py                      applies the options of a one-shot request that has come as a message
+    remote_requests.py                      turns a client's message into a one-shot request
     one_shot.py, interactive.py, feeds.py   run the three kinds of request
     copy_requests.py                        turns a COPY in a request into an INSERT or a SELECT
     execution/                              plans and runs statements

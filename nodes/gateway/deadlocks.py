@@ -80,8 +80,8 @@ class DeadlockHandler:
         """
         edges: list[WaitEdge] = []
         for request in self._requests:
-            if request.request.held_locks:
-                edges += [edge for txn in request.txns for edge in _claim_edges(request.request.held_locks, txn)]
+            if request.held_locks:
+                edges += [edge for txn in request.txns for edge in _claim_edges(request.held_locks, txn)]
         for transaction in self._interactive.open.values():
             wait = transaction.lock_wait
             if transaction.held_locks and (transaction.is_busy or wait is not None):

@@ -45,7 +45,7 @@ from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.host import GatewayHost
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
-from nodes.gateway.remote_requests import answer
+from nodes.gateway.remote_requests import answer, one_shot_of
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Canceller, Deadlines, Task
 from nodes.gateway.temporary import TemporarySweeper
@@ -154,7 +154,7 @@ class Gateway(Services):
             task = Task(copy_out(self, request, user), on_end)
             return partial(task.cancel, TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"))
         try:
-            one_shot = OneShotRequest(self, request, user)
+            one_shot = one_shot_of(self, request, user)
         except Exception as error:
             # The request is malformed. Its idempotency key need not be looked up, because an earlier copy of the
             # request would have failed here, too.
@@ -215,7 +215,7 @@ class Gateway(Services):
             self.statistics.record_run(
                 bound_statements, one_shot.user, one_shot.id, seconds, isinstance(result, StoreError), one_shot.loops
             )
-            if bound_statements and not one_shot.request.statements[0].session:
+            if bound_statements and not one_shot.statements[0].session:
                 error = result if isinstance(result, StoreError) else None
                 self.statistics.record_end(bound_statements[0], one_shot.user, error)
         if (on_end := self.requests.pop(one_shot, None)) is not None:
@@ -235,7 +235,7 @@ class Gateway(Services):
         """
         if (on_end := self.requests.get(one_shot)) is None:
             return
-        if not one_shot.id and not one_shot.request.key:  # there is no attempt that could commit
+        if not one_shot.id and one_shot.key is None:  # there is no attempt that could commit
             self.abandon(one_shot, error)
             on_end(error)
             return

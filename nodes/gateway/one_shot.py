@@ -1,6 +1,6 @@
 """Runs a one-shot request from its arrival to its reply. Start reading at `run`.
 
-It has two callers: an SQL session (sessions/store/requests.py), and a message of any other client (remote_requests.py).
+It has two makers: an SQL session (sessions/store/requests.py), and a message of any other client (remote_requests.py).
 Each admits the request, awaits `run`, and gets the reply from `reply_to`, or after a failure from `earlier_reply`.
 
 A *one-shot* request brings all statements of its transaction at once, so it owns that transaction's retries. Its
@@ -30,7 +30,7 @@ from typing import Any
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
 from nodes.core.txn.messages import KeyBinding, KeyRecord, KeyStatusResponse, RefusalCause, Refused
-from nodes.gateway.dispatch.idempotency import idempotency_key_of
+from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.retries import settle
 from nodes.gateway.execution import before_commit
 from nodes.gateway.execution.access import LockingAccess
@@ -69,7 +69,6 @@ from txstore.protocol.requests import (
     SPOOLED,
     PageRequest,
     Reply,
-    Request,
     Results,
     Statement,
     TimingKind,
@@ -86,7 +85,10 @@ Outcome = Results | Reply | KeyRecord  # of a read, of a commit, or of an earlie
 
 
 class OneShotRequest:
-    """One request of a client, with the state that lasts over its plans and attempts.
+    """The `statements` of one request of `user`, with the state that lasts over its plans and attempts.
+
+    It reads the latest rows, and commits if it writes. Before it runs, its maker may choose another `snapshot`, or
+    `guard` the commit. `held_locks` are its client's claims of named locks, for the deadlock detector.
 
     `priority` is that of the client's earlier try, or b"". Only a single-attempt request, whose client does the
     retrying, has `on_started`. That sends the attempt's id to the client, or raises a StoreError.
@@ -95,9 +97,15 @@ class OneShotRequest:
     fences an attempt whose outcome is unknown.
     """
 
-    def __init__(self, gateway: Services, request: Request, user: int) -> None:
-        self.request = request
+    def __init__(
+        self, gateway: Services, statements: list[Statement], user: int, timeout_ms: int, held_locks: list[str]
+    ) -> None:
+        self.statements = statements
         self.user = user
+        self.timeout_ms = timeout_ms
+        self.held_locks = held_locks
+        self.key: IdempotencyKey | None = None
+        self.load_ts = 0  # as in `Request`, if it is a batch of a load
         self.id = ""  # the id of the newest attempt
         self.is_local = False
         self.priority = b""
@@ -111,11 +119,11 @@ class OneShotRequest:
         self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
         self.ddl: TransactionalDdl | None = None  # if its newest attempt changes the schema
         self.locking: LockingAccess | None = None  # if it runs in steps
-        self._idempotency_key = idempotency_key_of(request, user)
+        self._conditions: list[Statement] = []
         self._gateway = gateway
         self._host = gateway.host
-        self.deadline = deadline_after(self._host.now, request.timeout_ms)
-        self.snapshot = RequestSnapshot(gateway, request, user, self.deadline)
+        self.deadline = deadline_after(self._host.now, timeout_ms)
+        self.snapshot = RequestSnapshot(gateway, user, self.deadline, bool(held_locks))
         self._run: StatementRun | None = None  # once it is admitted
         self._fetches_spooled = False
         self._txn = b""
@@ -124,6 +132,16 @@ class OneShotRequest:
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None  # the error of `cancel`
         self._round: SingleRound | None = None  # what the newest attempt runs, unless it takes steps
+
+    def guard(self, key: str, conditions: list[Statement]) -> None:
+        """Lets it commit at most once under the idempotency `key`, unless that is "", and only if the `conditions`
+        hold (before_commit.py). With either, even a query commits. Raises BadRequest for a malformed key.
+        """
+        if key:
+            self.key = idempotency_key_of(key, self.statements, self.snapshot.read_only, self.user)
+        self._conditions = conditions
+        self.snapshot.has_key = bool(key)
+        self.snapshot.has_conditions = bool(conditions)
 
     @property
     def bound_statements(self) -> list[BoundStatement]:
@@ -135,10 +153,10 @@ class OneShotRequest:
 
     def is_bulk(self) -> bool:
         """Returns whether it changes the schema, writes many rows, or is part of a load, a dump or a paged read."""
-        if self.ddl is not None or self.snapshot.as_of is not None or self.request.load_ts:
+        if self.ddl is not None or self.snapshot.as_of is not None or self.load_ts:
             return True
         rows_written = 0
-        for statement in self.request.statements if self._run is None else self._run.statements:
+        for statement in self.statements if self._run is None else self._run.statements:
             if statement.is_copy or statement.page is not None:
                 return True
         if self.kind == RequestKind.WRITE:
@@ -190,7 +208,7 @@ class OneShotRequest:
         """
         if self.snapshot.read_only and DENIED_WRITE in failure.info.detail:
             failure = read_only_error()
-        if (key := self._idempotency_key) is None:
+        if (key := self.key) is None:
             raise failure
         if failure.info.outcome != TxnOutcome.DID_NOT_HAPPEN:
             failure.info.transaction = key.text
@@ -230,7 +248,7 @@ class OneShotRequest:
 
     def spooled_page(self) -> PageRequest | None:
         """Returns the page that the request asks for, if that needs `fetch_spooled` in place of `run`."""
-        page = self.request.statements[0].page
+        page = self.statements[0].page
         return page if page is not None and page.after.startswith(SPOOLED) else None
 
     async def fetch_spooled(self, page: PageRequest) -> Reply:
@@ -251,7 +269,7 @@ class OneShotRequest:
         if (as_of := self.snapshot.as_of) is not None:
             ts = as_of.ts
             rows = sum([bound.outcome.row_count for bound in self.bound_statements])
-            gateway.snapshots.on_read(self.user, ts, self.request.statements[0], rows, access.bytes_read)
+            gateway.snapshots.on_read(self.user, ts, self.statements[0], rows, access.bytes_read)
         else:  # the snapshot has no timestamp if no shard was read
             ts = access.ts or gateway.attempts.newest_ts
         return Reply(
@@ -266,7 +284,6 @@ class OneShotRequest:
         Returns the key's record if an earlier request has the key. Raises StalePlan or a StoreError, after which `run`
         may restart.
         """
-        request = self.request
         while True:
             self._round = await self._choose_round(run.statements[0], run.bound_statements)
             outcome = await self._attempt(run, self._round)
@@ -285,7 +302,7 @@ class OneShotRequest:
         if self.on_started is not None and run.may_use_pages(error):
             raise await self._leave_pages_to_client()
         # An idempotency key lets the client repeat the request instead.
-        if self.is_local and error.info.outcome == TxnOutcome.UNKNOWN and not request.key:
+        if self.is_local and error.info.outcome == TxnOutcome.UNKNOWN and self.key is None:
             return await settle(self._gateway.rpc, self.id, self.user, error)
         raise error
 
@@ -299,8 +316,8 @@ class OneShotRequest:
         if self._host.disk_outage is not None:
             raise StoreError.of(self._host.disk_outage)
         # A retry already has a priority, from this gateway or from its client, and gives an inline plan its steps.
-        may_be_inline = not self.priority and not self.request.key
-        if self.request.conditions:
+        may_be_inline = not self.priority and self.key is None
+        if self._conditions:
             return None
         return await single_round(self._gateway, first, bound_statements, may_be_inline, self.deadline)
 
@@ -327,7 +344,7 @@ class OneShotRequest:
         self._results = results
 
     def _needs_coordinator(self) -> bool:
-        return self._idempotency_key is not None or self.bound_statements[0].kind == PlanKind.DDL
+        return self.key is not None or self.bound_statements[0].kind == PlanKind.DDL
 
     def _begin_ddl(self, access: LockingAccess) -> TransactionalDdl:
         self.ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
@@ -335,9 +352,8 @@ class OneShotRequest:
 
     async def _before_commit(self, access: LockingAccess, now_us: int, last: Statement | None) -> None:
         """Runs the deferred checks and the request's conditions, and the last steps of its schema changes."""
-        conditions = self.request.conditions
         try:
-            await before_commit.check(self._gateway, access, self.user, self.deadline, conditions, now_us, last)
+            await before_commit.check(self._gateway, access, self.user, self.deadline, self._conditions, now_us, last)
         except NotSupported as error:
             # If a deferred trigger needs an advisory lock, the whole request comes again. The lock's key may be a new
             # id, so the next run gets the same values from its sequences.
@@ -377,8 +393,8 @@ class OneShotRequest:
         shards = [] if single is None else list(single.parts)
         commit_group = attempts.choose_coordinator() if single is None or single.needs_votes else shards[0]
         deadline = self.deadline
-        if self._idempotency_key is not None:
-            commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
+        if self.key is not None:
+            commit_group = ids.commit_group_of_key(self.key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
         first = self.bound_statements[0]
         anchor = 0 if single is not None or self._needs_coordinator() else gateway.statements.only_shard(first)
@@ -387,7 +403,7 @@ class OneShotRequest:
         if single is not None:
             record.add_locks(single.parts)
             ended: Future[AttemptOutcome] = Future()
-            wait_ms = single.lock_timeout_ms(self.request.statements[0].lock_timeout_ms)
+            wait_ms = single.lock_timeout_ms(self.statements[0].lock_timeout_ms)
             attempt = Attempt(
                 txn,
                 self.priority,
@@ -437,7 +453,7 @@ class OneShotRequest:
         return bool(bound_statements) and bound_statements[0].reserved_table.startswith(SYSTEM_PREFIX)
 
     def _may_read(self, table: TableDef) -> bool:
-        contexts = [statement.context for statement in self.request.statements if not statement.is_internal]
+        contexts = [statement.context for statement in self.statements if not statement.is_internal]
         return self._gateway.statements.authorizer.may_read(self.user, contexts[0] if contexts else None, table)
 
     def _begin(self, commit_group: str, anchor: int, shards: list[str]) -> AttemptRecord:
@@ -453,7 +469,7 @@ class OneShotRequest:
         if self.on_attempt is not None:
             self.on_attempt(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
-        first = self.request.statements[0]
+        first = self.statements[0]
         bound_statements = self.bound_statements
         # The trace keeps the cluster's own routine work apart, so that it does not displace the attempts of users.
         is_routine = (
@@ -461,9 +477,7 @@ class OneShotRequest:
             or first.sql == CREATE_CANARY
             or first.appends_timestamp
         )
-        self._record = self._host.trace.begin(
-            txn, number, shards, self.request.statements, self._record, is_routine=is_routine
-        )
+        self._record = self._host.trace.begin(txn, number, shards, self.statements, self._record, is_routine=is_routine)
         self._gateway.statistics.current[txn] = bound_statements
         self._record.add_plans(bound_statements)
         self._record.comment = self.comment
@@ -489,7 +503,7 @@ class OneShotRequest:
             results = await self._results_of(rows)
         except StoreError as error:
             return Refused(self._txn, ids.commit_group_of(self._txn), RefusalCause.FAILED, error=error.info)
-        return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), results)
+        return None if self.key is None else self.key.binding(sorted(rows), results)
 
     async def _results_of(self, rows: Rows) -> Results:
         """Returns the results of the newest attempt. Those of a single round come from the `rows` of its shards."""
@@ -587,8 +601,8 @@ class OneShotRequest:
 
     def _replay(self, record: KeyRecord) -> Reply:
         """Answers with the outcome that the key already has."""
-        assert self._idempotency_key is not None, "only a keyed request meets a record of its key"
-        response = self._idempotency_key.replay(record, self._gateway.upgraded_040_ts)
+        assert self.key is not None, "only a keyed request meets a record of its key"
+        response = self.key.replay(record, self._gateway.upgraded_040_ts)
         if isinstance(response, StoreError):
             raise response
         return response

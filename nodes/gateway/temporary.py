@@ -14,8 +14,7 @@ from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.execution.services import Services
-from nodes.gateway.one_shot import OneShotRequest
-from nodes.gateway.remote_requests import answer
+from nodes.gateway.remote_requests import answer, one_shot_of
 from nodes.gateway.tasks import Task
 from nodes.sql.schema import EntryKind
 from txstore.errors import StoreError
@@ -70,4 +69,4 @@ class TemporarySweeper:
         with suppress(StoreError):
             # Without the table of named locks, nobody can hold one.
             for statement in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
-                await answer(self._gateway, OneShotRequest(self._gateway, Request([statement]), 0))
+                await answer(self._gateway, one_shot_of(self._gateway, Request([statement]), 0))

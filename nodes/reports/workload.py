@@ -172,7 +172,7 @@ def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
     """
     usage = driver.gateway.snapshots.cancel(user, ts)
     for request in list(driver.gateway.requests):
-        if ts and request.user == user and ts in (request.snapshot_ts, request.request.load_ts):
+        if ts and request.user == user and ts in (request.snapshot_ts, request.load_ts):
             _cancel_request(request)
     return Workload([] if usage is None else [_snapshot(driver, usage)])
 
@@ -214,7 +214,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms = (driver.now - request.begun_at) * TICK_MS
-    statements = request.request.statements[:STATEMENTS_SHOWN]
+    statements = request.statements[:STATEMENTS_SHOWN]
     texts = [without_password(statement.sql[:CHARACTERS_SHOWN]) for statement in statements]
     listed = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     listed.namespaces = tuple([driver.catalog.namespace_for(statement.context.database) for statement in statements])

@@ -11,7 +11,7 @@ from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.remote_requests import answer
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from txstore.protocol.messages import TxnOp, TxnRequest
-from txstore.protocol.requests import Isolation, Request, Statement
+from txstore.protocol.requests import Isolation, Statement
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def test_the_token_of_a_write_that_finds_no_row_covers_its_search(cluster: Locks
     client = Client(cluster, 1)
     gateway = client.driver.gateway
     search = Statement("INSERT INTO copies SELECT * FROM t WHERE n < 0", isolation=Isolation.READ_COMMITTED)
-    one_shot = OneShotRequest(gateway, Request([search]), 0)
+    one_shot = OneShotRequest(gateway, [search], 0, 10_000, [])
     one_shot.is_local = True  # any other request would log its commit
     client.call(partial(gateway.start, one_shot, answer(gateway, one_shot)))
     assert client.response.commit_ts == 0

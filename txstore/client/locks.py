@@ -12,7 +12,7 @@ from txstore.client.submission import Submission
 from txstore.protocol import lock_table
 from txstore.protocol.leases import MAX_POLL_S, AsyncLock, Lease, LeaseClient, LockOptions, wait_timeout
 from txstore.protocol.lock_table import Claim
-from txstore.protocol.requests import Reply, Request
+from txstore.protocol.requests import Reply, Request, Statement
 
 
 class LockMixin(ABC):
@@ -119,5 +119,5 @@ class LockMixin(ABC):
     def _leases(self, timeout: float | None) -> LeaseClient:
         return LeaseClient(self._channel.env, self._channel.user, self._submit_for_lease, self._seconds(timeout))
 
-    async def _submit_for_lease(self, request: Request) -> Reply:
-        return await Submission(self._channel, request).run()
+    async def _submit_for_lease(self, statements: list[Statement], timeout_ms: int) -> Reply:
+        return await Submission(self._channel, Request(statements, timeout_ms)).run()

@@ -30,7 +30,7 @@ from txstore import errors
 from txstore.errors import TxnOutcome
 from txstore.protocol import library_sql, lock_table
 from txstore.protocol.lock_table import Claim, ClaimRequest
-from txstore.protocol.requests import Reply, Request, Statement
+from txstore.protocol.requests import Reply, Statement
 from txstore.protocol.timing import Backoff, Deadline, TaskEnvironment, Wakeup
 
 RESERVED_PREFIX = library_sql.OWN_LOCKS
@@ -43,6 +43,8 @@ WITHDRAW_TIMEOUT_S = 1.0  # the timeout for leaving the queue
 RENEW_FRACTION = 1 / 3  # a lease is renewed when this part of its ttl has passed
 RETRY_S = 0.05  # the pause after a renewal has failed
 log = logging.getLogger("txstore.client")
+
+Submit = Callable[[list[Statement], int], Awaitable[Reply]]  # runs a transaction, with a timeout in milliseconds
 
 # SQL sessions use this to notice a cancel, and to pass the other waiters where that resolves a deadlock.
 OnPoll = Callable[[], Awaitable[bool]]
@@ -65,12 +67,10 @@ class Lease(NamedTuple):
 class LeaseClient:
     """Takes, renews, releases and lists leases for one `user`.
 
-    `submit` runs a request in the store, and `seconds` is the timeout of each request. The coroutines raise StoreError.
+    `seconds` is the timeout of each request to the store. The coroutines raise StoreError.
     """
 
-    def __init__(
-        self, env: TaskEnvironment, user: int, submit: Callable[[Request], Awaitable[Reply]], seconds: float
-    ) -> None:
+    def __init__(self, env: TaskEnvironment, user: int, submit: Submit, seconds: float) -> None:
         self.env = env
         self._user = user
         self._submit = submit
@@ -146,7 +146,7 @@ class LeaseClient:
 
     async def submit(self, statements: list[Statement], seconds: float = 0.0) -> Reply:
         """Runs the statements as one transaction. `seconds` replaces the timeout, unless it is 0."""
-        return await self._submit(Request(statements, round(1_000 * (seconds or self._seconds))))
+        return await self._submit(statements, round(1_000 * (seconds or self._seconds)))
 
     async def _submit_idempotent(self, statements: list[Statement]) -> tuple[Reply, bool]:
         """Runs statements that may safely happen twice, and sends them once more if the outcome is unknown.

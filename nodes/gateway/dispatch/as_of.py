@@ -11,13 +11,12 @@ little behind the clocks, so a read waits for a timestamp up to a second ahead, 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 
 from nodes.core.oracle import at_ms
 from txstore.errors import BadRequest
 from txstore.protocol import ids
-from txstore.protocol.requests import Request
 
 MAX_CHARACTERS = 64  # of a time
 MAX_TIMESTAMP = 2**63 - 1
@@ -55,18 +54,6 @@ class AsOf:
             message = f"as_of is {ts}, which lies below the session token {self.session_token}: leave one of them out"
             raise BadRequest(message, sqlstate="22023")
         return ts
-
-
-def parse_request(request: Request) -> AsOf | None:
-    """Returns the request's `as_of` with its session token, or None if it reads the present.
-
-    Raises BadRequest if `as_of` is malformed or comes with `max_staleness_ms`.
-    """
-    as_of = parse(request.as_of)
-    if as_of is not None and request.max_staleness_ms:
-        message = "as_of names the past, and max_staleness_ms leaves it open: leave one of them out; nothing happened"
-        raise BadRequest(message, sqlstate="22023")
-    return as_of and replace(as_of, session_token=request.session_token)
 
 
 def parse(text: str) -> AsOf | None:

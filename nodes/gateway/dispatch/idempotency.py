@@ -24,9 +24,9 @@ from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     DEFAULT_TIMES,
     Reply,
-    Request,
     Result,
     Results,
+    Statement,
     TxnState,
     TxnStatus,
 )
@@ -77,32 +77,25 @@ class IdempotencyKey:
         return Reply(id, TxnState.COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
 
 
-def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
-    """Returns the request's key with its digest, or None if it has no key. Raises BadRequest for a malformed key."""
-    if not request.key:
-        return None
+def idempotency_key_of(text: str, statements: list[Statement], read_only: bool | None, user: int) -> IdempotencyKey:
+    """Returns the key `text` with the digest of its request. Raises BadRequest for a malformed key."""
     try:
-        key = key_of(request.key, user)
+        key = key_of(text, user)
     except ValueError as error:
         raise BadRequest(f"{error}; nothing happened") from error
-    statements = [
+    calls = [
         (statement.sql, statement.params, statement.expect_rows)
-        for statement in request.statements
+        for statement in statements
         if not statement.is_internal
     ]
     # Settings count only if they differ from the defaults, because the digests of older versions have none.
-    times = [statement.times for statement in request.statements if statement.times != DEFAULT_TIMES]
-    databases = [
-        statement.context.database for statement in request.statements if statement.context.database != DEFAULT_DATABASE
-    ]
-    paths = [
-        statement.context.search_path
-        for statement in request.statements
-        if statement.context.search_path != ("public",)
-    ]
-    settings = [statement.settings for statement in request.statements if statement.settings]
-    content = (statements, request.read_only, *times, *databases, *paths, *settings)
-    return IdempotencyKey(request.key.lower(), key, content, any(statement.is_copy for statement in request.statements))
+    times = [statement.times for statement in statements if statement.times != DEFAULT_TIMES]
+    contexts = [statement.context for statement in statements]
+    databases = [context.database for context in contexts if context.database != DEFAULT_DATABASE]
+    paths = [context.search_path for context in contexts if context.search_path != ("public",)]
+    settings = [statement.settings for statement in statements if statement.settings]
+    content = (calls, read_only, *times, *databases, *paths, *settings)
+    return IdempotencyKey(text.lower(), key, content, any(statement.is_copy for statement in statements))
 
 
 def status_of_key(text: str, status: KeyStatusResponse, since: int) -> TxnStatus | StoreError:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from functools import partial
 
-from nodes.gateway.dispatch.as_of import AsOf, parse_request
+from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.reads import ReadMode
 from nodes.gateway.execution.access import SnapshotAccess
@@ -20,30 +20,33 @@ from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.privileges import ROLES_ENTRY
 from nodes.sql.schema import TableDef
 from txstore.errors import UNDEFINED_TABLE, BadRequest, SnapshotTooOld, StoreError
-from txstore.protocol.requests import PAGE_ROWS, PageRequest, Request, Statement
+from txstore.protocol.requests import PAGE_ROWS, PageRequest, Statement
 
 
 class RequestSnapshot:
-    """The snapshot that a `request` of `user` asks for, until the tick `deadline`.
+    """The snapshot of a request of `user`, until the tick `deadline`. It has the latest rows, unless the request's
+    maker sets `as_of` or `max_staleness_ms`.
 
-    `access` is that of the present run, or None while the request does not read a snapshot. Unless the request
-    `may_commit`, a SELECT that turns out to write or lock fails.
+    `access` is that of the present run, or None while the request does not read a snapshot. `holds_locks` says that
+    others may wait for its client.
     """
 
-    def __init__(self, gateway: Services, request: Request, user: int, deadline: int) -> None:
-        self.as_of = parse_request(request)
+    def __init__(self, gateway: Services, user: int, deadline: int, holds_locks: bool) -> None:
+        self.as_of: AsOf | None = None
+        self.max_staleness_ms = 0
+        self.session_token = 0  # it must have all commits up to this timestamp
+        self.needs_ts = True  # False saves a round trip, but nobody may read at its timestamp again
+        self.read_only: bool | None = None  # True refuses writes, and False makes even a query take locks
+        self.may_commit = True  # otherwise a SELECT that turns out to write or lock fails
+        self.has_key = False  # see `OneShotRequest.guard`
+        self.has_conditions = False
         self.access: SnapshotAccess | None = None
         self.catalog_ts = 0  # of the plans, as in `StatementProcessor.plan`
-        self.may_commit = True
         self.is_cancelled = False
-        # A restart may change these three options of the request.
-        self.read_only = request.read_only
-        self.max_staleness_ms = request.max_staleness_ms
-        self._needs_ts = request.needs_snapshot_ts
         self._gateway = gateway
-        self._request = request
         self._user = user
         self._deadline = deadline
+        self._holds_locks = holds_locks
         self._roles: TableDef | None = None  # their entry when a run in a past catalog began
 
     @property
@@ -56,7 +59,7 @@ class RequestSnapshot:
     @property
     def reads_latest(self) -> bool:
         """Returns whether the shards will see the plans with the latest rows, so that they can confirm the grants."""
-        return self.as_of is None and not self.max_staleness_ms and not self._request.key
+        return self.as_of is None and not self.max_staleness_ms and not self.has_key
 
     @property
     def may_turn_into_write(self) -> bool:
@@ -117,11 +120,10 @@ class RequestSnapshot:
         Even one that only reads needs them if it has an idempotency key, or sets `read_only` to False. Raises a
         StoreError if the options of the request contradict its statements.
         """
-        request = self._request
-        reads_only = not request.conditions and all(bound.reads_only for bound in bound_statements)
+        reads_only = not self.has_conditions and all(bound.reads_only for bound in bound_statements)
         if self.read_only and not reads_only:
             raise read_only_error()
-        if reads_only and self.read_only is not False and not request.key:
+        if reads_only and self.read_only is not False and not self.has_key:
             return True
         if self.as_of is not None or self.max_staleness_ms:
             which = "as_of" if self.as_of is not None else "max_staleness_ms"
@@ -132,14 +134,13 @@ class RequestSnapshot:
 
     def begin(self, bound_statements: list[BoundStatement]) -> SnapshotAccess:
         """Returns the access for a run of these statements. Call `verify` afterwards."""
-        request = self._request
         gateway = self._gateway
-        staleness = StalenessBound(self.max_staleness_ms, request.session_token) if self.max_staleness_ms else None
+        staleness = StalenessBound(self.max_staleness_ms, self.session_token) if self.max_staleness_ms else None
         self.access = access = SnapshotAccess(gateway.reads, self._user, self.as_of, staleness)
-        if request.held_locks:  # others may wait for its client, so its own waits need an id
+        if self._holds_locks:  # its waits may be part of a deadlock, so they need an id
             access.txn = gateway.attempts.new_txn_id(gateway.attempts.choose_coordinator(), self._user)
         access.is_single_statement = len(bound_statements) == 1
-        if not (self._needs_ts or request.session_token or self.max_staleness_ms):
+        if not (self.needs_ts or self.session_token or self.max_staleness_ms):
             access.mode = ReadMode.LATEST
         self._roles = gateway.catalog.table(ROLES_ENTRY) if self.catalog_ts else None
         return access
@@ -172,7 +173,7 @@ class RequestSnapshot:
         if self.access is not None and len(statements) == 1 and first.may_spool and first.page is None:
             first.page = PageRequest(PAGE_ROWS)
             self.read_only = True
-            self._needs_ts = True
+            self.needs_ts = True
 
     def _is_planned_after(self, bound_statements: list[BoundStatement], ts: int) -> bool:
         """Returns whether the plans may rely on names, definitions or privileges that did not hold at `ts`.

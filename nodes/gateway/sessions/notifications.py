@@ -48,7 +48,7 @@ from txstore.protocol.notifications import (
     notify_statements,
 )
 from txstore.protocol.relay import RECHECK_INTERVAL_S
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import Statement
 
 # The longest name of a channel and the longest payload are those of PostgreSQL.
 NAME_BYTES = 63
@@ -180,7 +180,7 @@ class NotificationHub:
         """Creates the table of notifications, unless it exists."""
         if self.system.gateway.catalog.table(TABLE) is None:
             try:
-                await self.system.submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
+                await self.system.submit([Statement(CREATE_TABLE, is_internal=True)])
             except StoreError as error:  # its outcome is not that of the user's statement
                 raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
 

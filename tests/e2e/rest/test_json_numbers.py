@@ -18,7 +18,7 @@ from txstore import JsonFloat
 from txstore.client.exchange import MAX_VALUES
 from txstore.errors import BadRequest, KeyReused
 from txstore.protocol.json_numbers import parse_fraction
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import Statement
 
 NUMBERS = ["1.234567890123456789", "1.10", "0.0000001", "-123456789012345678901234567890", "0.5", "7"]
 DOCUMENT = f'{{"a": [{", ".join(NUMBERS)}], "b": {{"c": 2.50}}}}'
@@ -111,7 +111,7 @@ def test_a_key_that_was_stored_with_a_float_matches_the_same_request(text):
     sql = "INSERT INTO documents VALUES ($1, $2)"
     stored = msgspec.msgpack.encode(([(sql, [float(text), {"a": [float(text)]}], -1)], None))
     number = parse_fraction(text)
-    key = idempotency_key_of(Request([Statement(sql, [number, {"a": [number]}])], key=str(uuid4())), 0)
+    key = idempotency_key_of(str(uuid4()), [Statement(sql, [number, {"a": [number]}])], None, 0)
     record = KeyRecord(bytes(16), 1, 1, hashlib.blake2b(stored, digest_size=16).digest())
     assert key.replay(record, 0).repeated
     assert isinstance(key.replay(replace(record, digest=bytes(16)), 0), KeyReused)
@@ -120,7 +120,7 @@ def test_a_key_that_was_stored_with_a_float_matches_the_same_request(text):
 def test_a_new_key_tells_the_spellings_of_a_number_apart():
     id = str(uuid4())
     first, second = (
-        idempotency_key_of(Request([Statement("SELECT $1::jsonb", [parse_fraction(text)])], key=id), 0)
+        idempotency_key_of(id, [Statement("SELECT $1::jsonb", [parse_fraction(text)])], None, 0)
         for text in ("1.10", "1.1")
     )
     record = KeyRecord(bytes(16), 1, 1, first.binding([], []).digest)

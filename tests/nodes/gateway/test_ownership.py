@@ -74,8 +74,7 @@ def test_keys_are_separate_for_each_user_and_keep_their_text() -> None:
     keys = {key_of(text, user) for user in (SYSTEM_USER, ALICE, MALLORY)}
     assert {len(key) for key in keys} == {16}
     assert len(keys) == 3
-    of_alice = idempotency_key_of(Request([Statement("DELETE")], key=text.upper()), ALICE)
-    assert of_alice is not None
+    of_alice = idempotency_key_of(text.upper(), [Statement("DELETE")], None, ALICE)
     assert (of_alice.key, of_alice.text) == (key_of(text, ALICE), text)
 
 

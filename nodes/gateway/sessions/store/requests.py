@@ -26,11 +26,9 @@ from nodes.sql.plans.bound import BoundStatement
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
-from txstore.protocol.requests import Reply, Request, Result, Results, TxnStatus
+from txstore.protocol.requests import Reply, Result, Results, Statement, TxnStatus
 
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
-
-OnAttempt = Callable[[str], None]  # gets the id of each attempt before that can commit
 
 _decode_results = msgspec.msgpack.Decoder(list[Result]).decode
 _decode_result = msgspec.msgpack.Decoder(Result).decode
@@ -53,24 +51,23 @@ class Requester:
         if interrupts is not None:
             self.loops = LoopFinder(partial(gateway.statistics.record_loop, user), lambda: self.comment)
 
-    async def submit(self, request: Request) -> Reply:
-        """Runs a one-shot request beside the session's statements, and returns its reply."""
-        return with_decoded_results(await self.start(request, None, True, None))
-
-    def start(
-        self, request: Request, on_attempt: OnAttempt | None, may_commit: bool, known: BoundStatement | None
-    ) -> Awaitable[Reply]:
-        """Starts a one-shot request, as a task that outlives the session if it may commit. The reply needs
-        `with_decoded_results`.
-
-        Unless it `may_commit`, a statement that turns out to write fails. `known` is as in `OneShotRequest.run`.
-        """
-        one_shot = OneShotRequest(self.gateway, request, self.user)
+    def new_request(self, statements: list[Statement], timeout_ms: int, held_locks: list[str]) -> OneShotRequest:
+        """Returns a one-shot request, whose time runs from now on."""
+        one_shot = OneShotRequest(self.gateway, statements, self.user, timeout_ms, held_locks)
         one_shot.is_local = True
-        one_shot.on_attempt = on_attempt
-        one_shot.snapshot.may_commit = may_commit
         one_shot.comment = self.comment
         one_shot.loops = self.loops
+        return one_shot
+
+    async def submit(self, statements: list[Statement], timeout_ms: int = TIMEOUT_MS) -> Reply:
+        """Runs the statements as one transaction beside those of the session."""
+        return with_decoded_results(await self.start(self.new_request(statements, timeout_ms, [])))
+
+    def start(self, one_shot: OneShotRequest, known: BoundStatement | None = None) -> Awaitable[Reply]:
+        """Starts a request, as a task that outlives the session if it may commit. `known` is as in its `run`.
+
+        The reply needs `with_decoded_results`.
+        """
         finished: Future[Reply] = Future()
         self.gateway.start(one_shot, self._run(one_shot, known), finished.resolve)
         waiting: Awaitable[Reply] = self.wait(finished, partial(self.gateway.interrupt, one_shot))
@@ -78,17 +75,16 @@ class Requester:
 
     async def _run(self, one_shot: OneShotRequest, known: BoundStatement | None) -> Reply:
         """Admits and runs the request. An SQL client knows nothing of retries, so this waits out transient errors."""
-        request = one_shot.request
         snapshot = one_shot.snapshot
         pauses = 0
         while True:
             try:
-                self.gateway.admit(request.statements, request.timeout_ms, self.user)
+                self.gateway.admit(one_shot.statements, one_shot.timeout_ms, self.user)
                 if (page := one_shot.spooled_page()) is not None:
                     return await one_shot.fetch_spooled(page)
                 if snapshot.as_of is not None:
                     await snapshot.fix_time(snapshot.as_of)
-                outcome = await one_shot.run(request.statements, None if pauses else known)
+                outcome = await one_shot.run(one_shot.statements, None if pauses else known)
             except StoreError as error:
                 failure = error
             else:

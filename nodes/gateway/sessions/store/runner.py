@@ -29,6 +29,7 @@ from sys import getsizeof
 import msgspec
 from msgspec.structs import replace
 
+from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.failures.restarts import mark_as_writes
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
@@ -60,7 +61,6 @@ from txstore.protocol.requests import (
     Origin,
     PageRequest,
     Reply,
-    Request,
     Result,
     Statement,
     TxnState,
@@ -71,7 +71,7 @@ MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
 MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
 KEEP_ALIVE_MS = 500  # a client that takes longer for one page makes the nodes keep the others
 KEEP_ALIVE_TIMEOUT_MS = 1_000
-# This cheap query makes a block take its snapshot. `_read_spool` also passes it to `submit`, which needs some read.
+# This cheap query makes a block take its snapshot. `_read_spool` also passes it on, in place of a client's command.
 _ANY_READ = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")[0]
 _LASTING = (EffectKind.LOCK, EffectKind.UNLOCK, EffectKind.NEXTVAL, EffectKind.SETVAL)  # an error does not undo these
 Params = Sequence[str | None]
@@ -271,18 +271,11 @@ class SessionRunner:
 
         That is the snapshot of a read-only block, or of the statement's own further pages.
         """
-        settings = self._settings
-        is_read_only = scope.is_read_only or statement.page is not None
-        request = Request([statement], settings.timeout_ms, is_read_only or None)
-        if scope.snapshot or settings[guc.AS_OF]:
-            request.as_of = str(scope.snapshot or settings[guc.AS_OF])
-        elif settings.reads_past:
-            request.max_staleness_ms = int(settings[guc.STALENESS])
-        request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
-        reply = await self._transactions.submit(request, [command], known)
+        reply = await self._transactions.read(scope, command, statement, known)
         results = result_sets.results_of(reply)
         has_pages = bool(results[0].next) and not results[0].next.startswith(SPOOLED)
-        if not scope.snapshot and reply.shards and (request.needs_snapshot_ts or has_pages):
+        is_needed_again = has_pages or statement.page is not None or scope.outlasts_statement
+        if is_needed_again and not scope.snapshot and reply.shards:
             scope.snapshot = reply.ts
         return results
 
@@ -291,9 +284,7 @@ class SessionRunner:
     ) -> list[Result]:
         """Runs a one-shot request that commits, with the session's idempotency key and its lock fence."""
         is_ddl = commands[0].kind == CommandKind.DDL
-        key = self._settings[guc.IDEMPOTENCY_KEY]
-        request = Request(statements, self._settings.timeout_ms, key=key, conditions=self._locks.lock_fence)
-        reply = await self._transactions.submit(request, commands, known)
+        reply = await self._transactions.write(commands, statements, self._settings[guc.IDEMPOTENCY_KEY], known)
         self._on_committed(reply)
         # DDL returns no rows, so it does not matter if its results were lost.
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
@@ -609,9 +600,9 @@ class SessionRunner:
 
     async def _read_spool(self, is_committed: bool, after: bytes) -> Result:
         """Reads the page at the cursor `after` from the disk. `is_committed` says that its statement has committed."""
-        request = self._read_request([Statement("FETCH", page=PageRequest(1, after, will_close=True))])
+        fetch = Statement("FETCH", page=PageRequest(1, after, will_close=True))
         try:
-            return (await self._transactions.submit(request, [_ANY_READ])).results[0]
+            return (await self._transactions.look_up(_ANY_READ, fetch)).results[0]
         except StoreError as error:
             if is_committed:
                 raise ResultsLost("the statement is committed, but the rest of its result was lost") from error
@@ -646,7 +637,7 @@ class SessionRunner:
         """
         if (block := self._transactions.block) is not None and block.has_changed_schema and not block.is_failed:
             return await self._transactions.run_step(block, command.replace(kind=CommandKind.READ), statement)
-        return (await self._transactions.submit(self._read_request([statement]), [command])).results
+        return (await self._transactions.look_up(command, statement)).results
 
     async def _read_catalogs(
         self, block: TransactionBlock | None, command: SqlCommand, columns: list[Column], statement: Statement
@@ -658,23 +649,16 @@ class SessionRunner:
         if block is not None and block.is_read_only and not self._transactions.is_read_committed:
             await self.snapshot()
         if block is None or not block.snapshot or not object_ids.are_used(statement, columns):
-            return (
-                await self._transactions.submit(self._read_request([statement]), [command], reads_catalogs=True)
-            ).results
+            return (await self._transactions.read_catalogs(command, [statement])).results
         # The first such query reads the checksum before and after itself. The later ones compare with that.
         before = [] if block.object_ids else [object_ids.checksum(statement)]
-        request = self._read_request([*before, statement, object_ids.checksum(statement)])
-        results = (await self._transactions.submit(request, [command], reads_catalogs=True)).results
+        statements = [*before, statement, object_ids.checksum(statement)]
+        results = (await self._transactions.read_catalogs(command, statements)).results
         block.object_ids = block.object_ids or results[0].rows[0][0]
         if results[-1].rows[0][0] != block.object_ids:
             raise object_ids.changed()
         # The query's own result comes just before the last checksum.
         return [results[-2]]
-
-    def _read_request(self, statements: list[Statement]) -> Request:
-        """Returns a read without locks, which is at the session's snapshot if it has one."""
-        as_of = (self._transactions.block and self._transactions.block.snapshot) or self._settings[guc.AS_OF]
-        return Request(statements, self._settings.timeout_ms, read_only=True, as_of=str(as_of))
 
     async def snapshot(self) -> int:
         """Returns the timestamp of the read-only block, which it chooses if no read has done that."""
@@ -693,7 +677,7 @@ class _KeepAlive:
 
     def __init__(self, requester: Requester, snapshot: int, cursor: bytes) -> None:
         self._requester = requester
-        self._as_of = str(snapshot or "")
+        self._as_of = AsOf(ts=snapshot) if snapshot else None
         self._page = PageRequest(1, cursor, only_keeps=True) if cursor.startswith(SPOOLED) else None
         self._due_ms = 0
 
@@ -702,8 +686,11 @@ class _KeepAlive:
         scheduler = self._requester.tasks.scheduler
         if scheduler.now_ms >= self._due_ms:
             statement = Statement("SELECT", is_internal=True, page=self._page)
+            request = self._requester.new_request([statement], KEEP_ALIVE_TIMEOUT_MS, [])
+            request.snapshot.read_only = True
+            request.snapshot.as_of = self._as_of
             with suppress(StoreError):
-                await self._requester.submit(Request([statement], KEEP_ALIVE_TIMEOUT_MS, True, as_of=self._as_of))
+                await self._requester.start(request)
             self._due_ms = scheduler.now_ms + KEEP_ALIVE_MS
 
 

@@ -18,7 +18,7 @@ from nodes.pgwire.settings import SessionSettings
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol import temporary
 from txstore.protocol.leases import AsyncLock
-from txstore.protocol.requests import Request, Statement, StatementContext
+from txstore.protocol.requests import Statement, StatementContext
 
 TTL_S = 30.0  # of the lock's lease
 DROP_TIMEOUT_MS = 10_000
@@ -66,7 +66,7 @@ class TempSchema:
             context = StatementContext(database=session_context.database, temp_schema=session_context.temp_schema)
             drop = Statement(temporary.drop_sql(session_context.temp_schema), context=context)
             with suppress(StoreError):
-                await self._system.submit(Request([drop], DROP_TIMEOUT_MS))
+                await self._system.submit([drop], DROP_TIMEOUT_MS)
             with suppress(StoreError):
                 await lock.release()
 

@@ -13,14 +13,17 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 from sys import getsizeof
 from typing import Any, NamedTuple
 
 import msgspec
 
 from nodes.gateway.catalog.committed import Catalog
+from nodes.gateway.dispatch import as_of
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
+from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
@@ -91,6 +94,11 @@ class ReadScope:
         self.is_read_only = is_read_only
         self.snapshot = 0
 
+    @property
+    def outlasts_statement(self) -> bool:
+        """Returns whether later statements read its snapshot too."""
+        return False
+
 
 class TransactionBlock(ReadScope):
     """The state of one transaction, as the client sees it.
@@ -120,6 +128,10 @@ class TransactionBlock(ReadScope):
         self.savepoints: list[Savepoint] = []
         self.notify_actions: list[NotifyAction] = []
         self.unfetched: UnfetchedPortals | None = None  # once a portal has computed rows ahead of time
+
+    @property
+    def outlasts_statement(self) -> bool:
+        return self.is_read_only
 
 
 class Transactions:
@@ -151,36 +163,80 @@ class Transactions:
 
     # -- one-shot requests
 
-    async def submit(
-        self,
-        request: Request,
-        commands: Sequence[SqlCommand],
-        known: BoundStatement | None = None,
-        reads_catalogs: bool = False,
-    ) -> Reply:
-        """Runs a one-shot request. It first waits for a permit, because a user may run only so many at once
-        (`UserState.requests`).
+    def read(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None
+    ) -> Awaitable[Reply]:
+        """Runs a query without locks, at the snapshot of the `scope` or at one that the settings ask for.
 
-        `commands` are those of its statements, so that the position of an error can refer to the client's text. A
-        request that `reads_catalogs` goes through the SQL server, so that all sessions get the object ids of the same
-        node. `known` is the plan of the only statement, if the short path has found it.
+        Unless the scope is read-only, it raises SelectWrites if the query turns out to write or lock. `known` is its
+        plan, if the short path has found it.
         """
-        _check_size(request.statements)
-        request.held_locks = self.locks.claims
+        request = self._new_request([statement])
+        snapshot = request.snapshot
+        snapshot.may_commit = False
+        if scope.snapshot or self.settings.reads_past:
+            snapshot.as_of = self._time_of(scope)
+            snapshot.max_staleness_ms = int(self.settings[guc.STALENESS]) if snapshot.as_of is None else 0
+        is_paged = statement.page is not None
+        snapshot.read_only = scope.is_read_only or is_paged or None
+        snapshot.needs_ts = is_paged or scope.outlasts_statement
+        return self._with_permit([command], partial(self.requester.start, request, known))
+
+    def write(
+        self, commands: Sequence[SqlCommand], statements: list[Statement], key: str, known: BoundStatement | None = None
+    ) -> Awaitable[Reply]:
+        """Runs statements that commit by themselves, with the lock fence, and under the idempotency `key` if any."""
+        request = self._new_request(statements)
+        request.on_attempt = self._channel.announce
+        request.guard(key, self.locks.lock_fence)
+        return self._with_permit(commands, partial(self.requester.start, request, known))
+
+    def look_up(self, command: SqlCommand, statement: Statement) -> Awaitable[Reply]:
+        """Runs a read that the session needs for itself, at the block's snapshot if that has one."""
+        request = self._new_request([statement])
+        request.snapshot.read_only = True
+        request.snapshot.as_of = self._time_of(self.block)
+        return self._with_permit([command], partial(self.requester.start, request))
+
+    def read_catalogs(self, command: SqlCommand, statements: list[Statement]) -> Awaitable[Reply]:
+        """Works like `look_up` for queries of the system catalogs.
+
+        They go as a message through the SQL server, so that all sessions get the object ids of the same node.
+        """
+        _check_size(statements)
+        snapshot = str((self.block and self.block.snapshot) or self.settings[guc.AS_OF])
+        message = Request(statements, self.settings.timeout_ms, True, as_of=snapshot, held_locks=self.locks.claims)
+        return self._with_permit([command], partial(self._ask_server, ReadCatalogs(self.user.account.id, message)))
+
+    async def _ask_server(self, question: ReadCatalogs) -> Reply:
+        answer = self.user.link.call(question)
+        return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
+
+    def _new_request(self, statements: list[Statement]) -> OneShotRequest:
+        _check_size(statements)
+        return self.requester.new_request(statements, self.settings.timeout_ms, self.locks.claims)
+
+    def _time_of(self, scope: ReadScope | None) -> as_of.AsOf | None:
+        """Returns the snapshot of the scope, or else the time of the setting txstore.as_of, or None."""
+        if scope is not None and scope.snapshot:
+            return as_of.AsOf(ts=scope.snapshot)
+        return as_of.parse(self.settings[guc.AS_OF])
+
+    async def _with_permit(self, commands: Sequence[SqlCommand], start: Callable[[], Awaitable[Reply]]) -> Reply:
+        """Starts a request once it has a permit, because a user may run only so many at once (`UserState.requests`).
+
+        `commands` are those of its statements, so that the position of an error can refer to the client's text.
+        """
         self.interrupts.begin_request()
         # A session that holds locks needs no permit, because the requests that have the permits may be waiting for it.
-        needs_permit = not request.held_locks and (self.block is None or self.block.txn is None)
+        needs_permit = not self.locks.claims and (self.block is None or self.block.txn is None)
         if needs_permit and not (permit := self.user.requests.acquire()).is_done:
             await self.interrupts.wait(permit)
         try:
             if needs_permit:
                 self.interrupts.check_request()
                 self.user.check_memory_limit()  # the results of those before it may have used up the memory
-            if reads_catalogs:
-                answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
-                return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
-            may_commit = commands[0].kind != CommandKind.READ or bool(request.key)
-            return with_decoded_results(await self.requester.start(request, self._channel.announce, may_commit, known))
+            return with_decoded_results(await start())
         except StoreError as error:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
             raise commands[failed_index].locate_error(error) from None
@@ -422,8 +478,7 @@ class Transactions:
         try:
             self.require_writer()
             if block.txn is None:
-                request = Request(list(last), self.settings.timeout_ms, conditions=self.locks.lock_fence)
-                reply = await self.submit(request, [COMMIT_COMMAND])
+                reply = await self.write([COMMIT_COMMAND], list(last), "")
             else:
                 txn = block.txn
                 if last:
