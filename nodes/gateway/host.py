@@ -85,6 +85,12 @@ class GatewayHost(Protocol):
         Returns None if the replica cannot apply its log up to `chosen` now, or if the read fails.
         """
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        """Returns whether a wait for the store, which began at the tick `begun_at`, must end.
+
+        That is so at the tick `deadline`, or earlier after a lasting loss of a majority (nodes/replicas/outages.py).
+        """
+
     def explain_timeout(self, group: str) -> str:
         """Explains why the group might not answer, for an error message."""
 
@@ -110,3 +116,13 @@ class GatewayHost(Protocol):
         """Calls `callback` with a timestamp that the oracle issues after this call. The oracle also asks the
         `witnesses` for read indexes.
         """
+
+
+def seems_available(host: GatewayHost, group: str) -> bool:
+    """Returns whether the node reaches the group's leader and a majority of its voters.
+
+    A node without a replica only guesses the leader, so the leader alone would say too little.
+    """
+    voters = host.members_of(group)
+    reachable = [node for node in voters if host.is_connected(node)]
+    return host.leader_of(group) in reachable and 2 * len(reachable) > len(voters)

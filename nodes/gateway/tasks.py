@@ -103,7 +103,8 @@ class Deadlines:
     """Makes futures that end at a given tick at the latest."""
 
     def __init__(self, host: GatewayHost) -> None:
-        self.waiting: list[tuple[Future[None], int, str, str]] = []  # each future with the arguments of `until`
+        # Each future comes with the tick of its creation, and the arguments of `until`.
+        self.waiting: list[tuple[Future[None], int, int, str, str]] = []
         self._host = host
 
     def until(self, deadline: int, what: str = "", group: str = "") -> Future[None]:
@@ -113,15 +114,14 @@ class Deadlines:
         future is a pause, and ends without an error.
         """
         future: Future[None] = Future()
-        self.waiting.append((future, deadline, what, group))
+        self.waiting.append((future, self._host.now, deadline, what, group))
         return future
 
     def tick(self) -> None:
         """Forgets the futures that are done, and ends those whose deadline has come."""
         host = self._host
         self.waiting = [wait for wait in self.waiting if not wait[0].is_done]
-        overdue = [(future, what, group) for future, deadline, what, group in self.waiting if deadline <= host.now]
-        for future, what, group in overdue:
+        for future, _, _, what, group in [wait for wait in self.waiting if host.is_overdue(wait[1], wait[2])]:
             message = what and f"no {what} by the deadline: {host.explain_timeout(group)}; nothing happened"
             future.resolve(Unavailable(message) if message else None)
 

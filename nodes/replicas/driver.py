@@ -69,6 +69,7 @@ from nodes.replicas.gossip import Gossip
 from nodes.replicas.group import Group
 from nodes.replicas.interfaces import Replica
 from nodes.replicas.loader import ReplicaLoader, with_child_base
+from nodes.replicas.outages import OutageDetector
 from nodes.replicas.outbox import Outbox
 from nodes.replicas.placement import Placement
 from nodes.replicas.quiescence import Quiescence
@@ -146,6 +147,7 @@ class Driver:
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self, self.placement)
         self._slow_disk = SlowDiskDetector(self)
+        self._outages = OutageDetector(self)
         self.groups: dict[int, Group] = {}  # the local replicas, by group code
         self._create_queues()
         self._load(records)
@@ -297,11 +299,16 @@ class Driver:
             replica.fail(error)
             return None
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        return self.now >= deadline or self._outages.ends_wait(begun_at)
+
     def explain_timeout(self, group: str) -> str:
         return self.router.explain_timeout(group, self.node, self.network.is_connected)
 
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         self.router.on_leader_hint(group, refused_by, leader)
+        if not leader:
+            self._outages.on_leader_missing()
 
     def on_retired(self, shard: str) -> None:
         self.placement.on_retired(ids.group_code(shard))
@@ -364,6 +371,7 @@ class Driver:
         for request in self.timestamps.overdue(self.now, REPEAT_TIMESTAMP_TICKS):
             self._ask_oracle(request)
         self.router.tick()
+        self._outages.tick()
         self.gossip.tick()
         self.gateway.tick()
         self.sessions.tick(is_leaving=self.node in self.placement.membership.leaving)

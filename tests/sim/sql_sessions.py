@@ -8,7 +8,7 @@ from typing import Any
 from nodes.messages import request_codec
 from nodes.pgwire.messages import MessageReader
 from nodes.replicas.driver import Driver
-from tests.sim.env.timeline import MS
+from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, USER, LockstepCluster
 from tests.support.raw_protocol import query
 from txstore.protocol import relay
@@ -50,6 +50,12 @@ class SimServer:
     def send(self, *items: Any) -> None:
         batch = request_codec.decode(request_codec.encode(RelayRequest(0, list(items))))
         self.driver.sessions.receive(self.connection, batch.items, self._on_batch)
+
+    def idle(self, duration: int) -> None:
+        """Lets the cluster run, while heartbeats keep the sessions alive."""
+        for _ in range(duration // SECOND):
+            self.send(self.heartbeat)
+            self.cluster.run(SECOND)
 
     def _on_batch(self, items: list[Any]) -> None:
         for item in items:

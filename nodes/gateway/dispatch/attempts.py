@@ -23,7 +23,7 @@ from nodes.core.txn.messages import Decided, Finished, LeaderRedirect, RefusalCa
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
 from nodes.gateway.catalog.committed import Catalog
 from nodes.gateway.failures.errors import GatewayCause, cause_of, error_of
-from nodes.gateway.host import GatewayHost
+from nodes.gateway.host import GatewayHost, seems_available
 from nodes.gateway.tasks import Deadlines, Future
 from nodes.sql.schema import TableDef
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
@@ -118,17 +118,8 @@ class AttemptRegistry:
         for group in groups:
             if host.leader_of(group) == host.node:
                 return group
-        available = [group for group in groups if self._seems_available(group)] or [ORACLE_GROUP]
+        available = [group for group in groups if seems_available(host, group)] or [ORACLE_GROUP]
         return available[(host.node + host.now) % len(available)]
-
-    def _seems_available(self, group: str) -> bool:
-        """Returns whether this node reaches the group's leader and a majority of its voters.
-
-        A node without a replica only guesses the leader, so the leader alone would say too little.
-        """
-        voters = self._host.members_of(group)
-        reachable = [node for node in voters if self._host.is_connected(node)]
-        return self._host.leader_of(group) in reachable and 2 * len(reachable) > len(voters)
 
     def new_txn_id(self, commit_group: str, user: int, anchor: int = 0) -> bytes:
         """Returns a new id. Its timestamp is `newest_ts`, which the caller must keep recent.

@@ -207,7 +207,8 @@ class SequenceAllocator:
         host = self._host
         shard = sequences.shard_of(sequence, host.shards)
         fragments = sequences.fragments_of(sequence, update)
-        while host.now < deadline:
+        begun_at = host.now
+        while not host.is_overdue(begun_at, deadline):
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
             shard = sequences.shard_of(sequence, host.shards)  # it may have split

@@ -78,6 +78,9 @@ class FakeHost:
     def send(self, node: int, target: str, message: Any) -> None:
         self.sent.append((node, target, message))
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        return self.now >= deadline
+
     def to_leader(self, group: str, message: Any) -> int:
         self.to_leaders.append((group, message))
         return 2

@@ -58,6 +58,9 @@ class FakeHost:
     def explain_timeout(self, group: str) -> str:
         return f"{group} is silent"
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        return self.now >= deadline
+
     def to_leader(self, group: str, message: Any) -> int:
         return 3
 

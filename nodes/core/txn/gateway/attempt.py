@@ -75,6 +75,9 @@ class Sender(Protocol):
     def leader_of(self, group: str) -> int:
         """Returns the node number of the group's presumed leader, or 0."""
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        """Returns whether a wait must end: at the tick `deadline`, or earlier after a lasting loss of a majority."""
+
     def send(self, node: int, target: str, message: Any) -> None: ...
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
@@ -412,7 +415,7 @@ class Attempt:
 
     def tick(self) -> None:
         """Ends the attempt at its deadline, and until then resends the messages that are due."""
-        if self.state != AttemptState.DONE and self._sender.now >= self.deadline:
+        if self.state != AttemptState.DONE and self._sender.is_overdue(self.begun_at, self.deadline):
             self._on_deadline()
         elif self.state == AttemptState.EXECUTING:
             for shard in self._pending_shards():

@@ -105,6 +105,7 @@ class TxnSession:
         self._commit_group = commit_group
         self._sender = sender
         self._on_lost = on_lost
+        self._step_begun_at = 0
         self._deadline = 0
         self._step_shards: list[str] = []
         self._callback: StepCallback | None = None
@@ -147,6 +148,7 @@ class TxnSession:
         """
         assert self.state == SessionState.OPEN, "the session must be open, with no step running"
         self.state = SessionState.RUNNING
+        self._step_begun_at = self._sender.now
         self._deadline = deadline
         self._step_shards = list(parts)
         self._callback = callback
@@ -298,7 +300,7 @@ class TxnSession:
             self._sender.to_leader(self._outdated_shards.pop(), UpdatePriority(self.txn, self.priority))
         if self.state != SessionState.RUNNING:
             return
-        if self._sender.now >= self._deadline:
+        if self._sender.is_overdue(self._step_begun_at, self._deadline):
             silent = [shard for shard in self._step_shards if self.shards[shard].response is None]
             unanswered = ", ".join(silent) or "the oracle"
             error = ErrorInfo("aborted", f"{unanswered} did not answer by the deadline of a statement", "57014")

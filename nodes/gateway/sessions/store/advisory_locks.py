@@ -23,12 +23,12 @@ from urllib.parse import quote
 
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.sessions.base.users import UserState
-from nodes.gateway.sessions.store.interrupts import Interrupts
+from nodes.gateway.sessions.store.interrupts import NEVER, Interrupts
 from nodes.gateway.sessions.store.requests import TIMEOUT_MS, Requester
 from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from nodes.pgwire.settings import LOCK_TIMEOUT, SessionSettings
-from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests
+from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests, Unavailable
 from txstore.protocol.effects import AdvisoryMode, Effect, EffectKind
 from txstore.protocol.leases import AsyncLock
 from txstore.protocol.lock_table import claim_of, conditions_of
@@ -240,6 +240,7 @@ class _LockWait:
         self._txn = txn
         self._is_own_txn = txn is None
         self._reported_at = requester.tasks.now()
+        self._begun_at = requester.gateway.host.now
 
     async def on_poll(self) -> bool:
         """Runs before each try of the lock: checks for an interrupt, and reports the wait if that is due.
@@ -248,6 +249,8 @@ class _LockWait:
         txstore/protocol/leases.py).
         """
         self._interrupts.check_request()
+        if self._requester.gateway.host.is_overdue(self._begun_at, NEVER):
+            raise Unavailable("the advisory lock was not taken, because a group has lost its majority")
         now = self._requester.tasks.now()
         is_awaited = bool(self._claims) or not self._is_own_txn  # nobody can wait for a session that holds nothing
         if not is_awaited or now < self._reported_at + REPORT_EVERY_S:

@@ -35,6 +35,9 @@ class FakeGateway:
         )
         self.attempt.start()
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        return self.now >= deadline
+
     def to_leader(self, group: str, message: Any) -> int:
         leader = self.leaders[group]
         if leader:

@@ -243,6 +243,9 @@ class FakeSender:
         self.sent: list[tuple[str, Any]] = []
         self.traced: list[tuple[str, str]] = []
 
+    def is_overdue(self, begun_at: int, deadline: int) -> bool:
+        return self.now >= deadline
+
     def to_leader(self, group: str, message: Any) -> int:
         self.sent.append((group, message))
         return self.leaders[group]
