@@ -7,8 +7,7 @@ which is PostgreSQL's word for a setting. docs/how-to/connecting.md lists the se
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import lru_cache
 
 import msgspec
@@ -200,7 +199,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     "standard_conforming_strings": _fixed_value("on", "on|true"),
     "timezone": ("UTC", zones.canonical),
     "search_path": ('"$user", public', _search_path),
-    "statement_timeout": ("1min", _timeout),
+    "statement_timeout": ("0", _timeout),
     # This has no effect, because every commit waits for the disks of a majority.
     "synchronous_commit": ("on", one_of(("local", "remote_write", "remote_apply"), BOOLEANS)),
     READ_ONLY: ("off", boolean),
@@ -227,7 +226,7 @@ class SessionSettings:
 
     Three of them follow from `statement_timeout`:
 
-    - `statement_timeout_ms` limits a whole statement. It is 0, for no limit, while that setting has only its default.
+    - `statement_timeout_ms` limits a whole statement. It is 0 for no limit.
     - `request_timeout_ms` is how long the session waits for one request to the store, such as a batch of COPY.
     - `timeout_ms` is sent with that request. It is longer, so that a request which the session has cancelled still has
       time to learn its outcome.
@@ -245,7 +244,6 @@ class SessionSettings:
         self._reported: dict[str, str] = {}  # what the client was last told
         self._temp_schema = ""
         self._defaults = SENT_DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
-        self._is_default_timeout_lifted = False
         self._on_change()
 
     def _on_change(self) -> None:
@@ -275,33 +273,9 @@ class SessionSettings:
         self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))
         self.timeouts_ms = {name: parse_ms(self[name]) for name in _TIMEOUTS}
         self.has_timeouts = any(self.timeouts_ms.values())
-        self._compute_timeouts()
-
-    def _compute_timeouts(self) -> None:
-        """Computes the three attributes that follow from `statement_timeout`."""
-        timeout_ms = parse_ms(self["statement_timeout"])
-        is_explicit = "statement_timeout" in self._values
-        self.statement_timeout_ms = timeout_ms if is_explicit else 0
-        if self._is_default_timeout_lifted and not is_explicit:
-            timeout_ms = 0
-        self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
+        self.statement_timeout_ms = parse_ms(self["statement_timeout"])
+        self.request_timeout_ms = min(self.statement_timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
         self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + OUTCOME_MARGIN_MS, MAX_TIMEOUT_MS)
-
-    @contextmanager
-    def without_default_timeout(self) -> Iterator[None]:
-        """Lifts the timeout of requests for a `with` block, unless the client has set `statement_timeout`.
-
-        A schema change or the end of a large COPY may then take as long as its tables need. The settings may change
-        within the block, for example if a trigger calls `set_config`.
-        """
-        was_lifted = self._is_default_timeout_lifted
-        self._is_default_timeout_lifted = True
-        self._compute_timeouts()
-        try:
-            yield
-        finally:
-            self._is_default_timeout_lifted = was_lifted
-            self._compute_timeouts()
 
     def __contains__(self, name: str) -> bool:
         return name in self._defaults or name in self.server_values or name in tuning.SETTINGS

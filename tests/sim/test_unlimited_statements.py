@@ -6,6 +6,7 @@ import pytest
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.participant.execution import ORPHAN_TICKS
+from nodes.replicas.outages import OUTAGE_MS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer
@@ -22,6 +23,50 @@ SETUP = (
 )
 ADD = "UPDATE t SET n = n + 1 WHERE id = 1"
 WAITERS = [ADD, f"BEGIN; {ADD}; COMMIT", f"BEGIN; SAVEPOINT a; {ADD}; COMMIT"]
+
+
+def test_statements_wait_for_a_lock_for_over_a_minute() -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        holder, *waiters = [server.connect() for _ in range(1 + len(WAITERS))]
+        assert holder.run("SHOW statement_timeout") == [["0"], "SHOW"]
+        holder.run(f"BEGIN; {ADD}")
+        for session, sql in zip(waiters, WAITERS, strict=True):
+            session.send(sql)
+        server.idle(OUTAGE_MS * MS + 5 * SECOND)
+        assert not any(session.has_answered for session in waiters)
+        holder.run("COMMIT")
+        assert all("UPDATE 1" in session.answers() for session in waiters)
+        assert holder.run("SELECT n FROM t WHERE id = 1")[0] == ["4"]
+
+
+def test_a_lost_majority_ends_every_kind_of_wait() -> None:
+    others = [
+        "SELECT n FROM t WHERE id = 2",
+        "SELECT sum(n) FROM t",
+        "UPDATE t SET n = n + 1",
+        "SELECT n FROM t WHERE id = 3 FOR UPDATE",
+        "SELECT nextval('s')",
+        "SELECT * FROM missing",
+        "SELECT pg_advisory_lock(1)",
+        "CREATE TEMPORARY TABLE u (id int)",
+    ]
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        holder, *sessions = [server.connect() for _ in range(1 + len(WAITERS) + len(others))]
+        holder.run(f"SELECT pg_advisory_lock(2); BEGIN; {ADD}")
+        for session, sql in zip(sessions, WAITERS, strict=False):
+            session.send(sql)
+        cluster.run(100 * MS)
+        cluster.crash(2)
+        cluster.crash(3)
+        for session, sql in zip(sessions[len(WAITERS) :], others, strict=True):
+            session.send(sql)
+        holder.send("COMMIT")
+        server.idle(OUTAGE_MS * MS + 20 * SECOND)
+        for session, sql in zip([holder, *sessions], ["COMMIT", *WAITERS, *others], strict=True):
+            assert session.has_answered, sql
+            assert session.answers()[-1][:2] in ("40", "08", "57"), sql
 
 
 @pytest.mark.parametrize("loss", ["client", "gateway"])

@@ -51,7 +51,7 @@ LOG_BYTES_PER_NODE = 256 << 20  # after a copy of 64 MiB, each node had about 20
 _INDEX_COUNTS = "SELECT indrelid, count(*) FROM pg_index WHERE NOT indisprimary GROUP BY 1"
 _ISOLATION = Finding(
     "The store has PostgreSQL's isolation levels, but SERIALIZABLE takes locks, and a transaction can fail with 40001"
-    " at any level when a node fails. A statement has one minute unless statement_timeout is set.",
+    " at any level when a node fails.",
     "Let the application run such a transaction again (docs/reference/isolation.md, docs/how-to/connecting.md).",
 )
 _LOCALE_REMEDY = (

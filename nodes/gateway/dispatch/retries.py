@@ -20,24 +20,39 @@ from txstore.protocol.requests import Reply, TxnState, TxnStatus
 
 FIRST_PAUSE_MS = 5  # the pause between two tries doubles from this up to MAX_PAUSE_MS
 MAX_PAUSE_MS = 250
+MAX_RETRY_MS = 60_000  # an error that comes again this long after the first one is reported
 FENCE_MS = 10_000  # the fence of an interrupted commit is sent for this long
 SETTLE_MS = 1_000  # after its own time, a commit has this long to learn its outcome
 SETTLED = "settled"  # marks the error of a commit that was fenced after its outcome had stayed unknown
 _LASTING = (TooManyRequests, DiskFull)  # other work of the user must end first, or somebody must make room
 
 
-def pause_after(host: GatewayHost, failure: StoreError, earlier_pauses: int, deadline: int) -> Future[None]:
-    """Returns the pause before another try, which waits for a transient error to pass. Raises any other `failure`.
+class RetryPauses:
+    """Paces the tries of one request, which began at the tick `begun_at` and must end by the tick `deadline`."""
 
-    It also raises one near the tick `deadline`. Another try would probably time out, and hide this more telling error.
-    """
-    is_transient = failure.info.retryable and failure.info.outcome == TxnOutcome.DID_NOT_HAPPEN
-    if not is_transient or isinstance(failure, _LASTING) or (deadline - host.now) * TICK_MS < 2 * MAX_PAUSE_MS:
-        raise failure
-    longest_ms = min(FIRST_PAUSE_MS << min(earlier_pauses, 8), MAX_PAUSE_MS)
-    paused: Future[None] = Future()
-    paused.cancellers.append(host.env.call_later(round(longest_ms * (1 + host.rng.random()) / 2), paused.resolve))
-    return paused
+    def __init__(self, host: GatewayHost, begun_at: int, deadline: int) -> None:
+        self.count = 0
+        self._host = host
+        self._begun_at = begun_at
+        self._deadline = deadline
+
+    def after(self, failure: StoreError) -> Future[None]:
+        """Returns the pause before another try, which waits for a transient error to pass. Raises any other `failure`.
+
+        It also raises one near the deadline. Another try would probably time out, and hide this more telling error.
+        """
+        host = self._host
+        if not self.count:
+            self._deadline = min(self._deadline, host.now + MAX_RETRY_MS // TICK_MS)
+        is_transient = failure.info.retryable and failure.info.outcome == TxnOutcome.DID_NOT_HAPPEN
+        is_late = host.is_overdue(self._begun_at, self._deadline + 1 - 2 * MAX_PAUSE_MS // TICK_MS)
+        if not is_transient or isinstance(failure, _LASTING) or is_late:
+            raise failure
+        longest_ms = min(FIRST_PAUSE_MS << min(self.count, 8), MAX_PAUSE_MS)
+        self.count += 1
+        paused: Future[None] = Future()
+        paused.cancellers.append(host.env.call_later(round(longest_ms * (1 + host.rng.random()) / 2), paused.resolve))
+        return paused
 
 
 def send_fence(rpc: RpcClient, id: str, user: int) -> None:

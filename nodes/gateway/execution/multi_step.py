@@ -12,8 +12,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from nodes.constants import ORACLE_GROUP
 from nodes.core.txn import priorities
-from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Unknown, Validator
+from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, FinalStep, Unknown, Unreachable, Validator
 from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import RefusalCause, Refused
 from nodes.gateway.dispatch.attempts import AttemptRegistry
@@ -95,6 +96,7 @@ async def attempt_in_steps(
     the trace, if there is one.
     """
     attempts = gateway.attempts
+    begun_at = gateway.host.now
     # The steps end with None or with their failure. A shard that aborts the transaction ends them early.
     steps_ended = Future[Refused | StalePlan | None]()
     session = attempts.sessions[txn] = TxnSession(
@@ -126,6 +128,9 @@ async def attempt_in_steps(
         task.cancel(Unavailable("the attempt has ended", sqlstate=CANCELLED))
         if isinstance(failure, StalePlan):
             raise failure
+        has_time_left = gateway.host.now < deadline
+        if failure.cause == RefusalCause.ENDED and has_time_left and gateway.host.is_overdue(begun_at, deadline):
+            return Unreachable(list(session.shards) or [ORACLE_GROUP])  # a majority is lost, so no retry can help
         return Aborted(failure)
     ended = Future[Any]()
     commit_steps(gateway, session, deadline, validate, ended.resolve)

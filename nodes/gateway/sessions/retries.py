@@ -16,8 +16,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 
+from nodes.gateway.dispatch.retries import MAX_RETRY_MS
 from nodes.gateway.sessions.base.channel import Channel, OutputPosition
 from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, UserState
+from nodes.gateway.sessions.store.interrupts import NEVER
 from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.pgwire.errors import (
     DEADLOCK_DETECTED,
@@ -100,6 +102,7 @@ class AutoRetry:
         # These two are `AdvisoryLocks.lasting_calls` and `Transactions.begun_count` before the attempt.
         self._lock_calls = 0
         self._txn_count = 0
+        self._begun_at = 0  # the tick at which the first attempt began
         self._deadline = 0.0  # for the retries, in monotonic seconds; the first conflict sets it
         self._backoff = ExponentialDelay(INITIAL_BACKOFF_S, MAX_BACKOFF_S)
         self._is_copying = False  # the client has already been asked for the data of COPY
@@ -128,6 +131,7 @@ class AutoRetry:
         self._saved_bytes = saved_bytes
         self._lock_calls = self._transactions.locks.lasting_calls
         self._txn_count = self._transactions.begun_count
+        self._begun_at = self._transactions.requester.gateway.host.now
         self._deadline = 0.0
         try:
             if saved_bytes:
@@ -164,14 +168,18 @@ class AutoRetry:
         is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
         # A one-shot request has already had its retries (one_shot.py).
         was_interactive = transactions.begun_count > self._txn_count
-        if not (is_conflict and was_interactive and self._rewind()):
-            return False
         tasks = self._user.tasks
+        timeout_ms = self._settings.statement_timeout_ms
+        # Without a timeout, an error that keeps coming back is reported as it is.
+        is_lasting = not timeout_ms and 0 < self._deadline < tasks.now()
+        is_lasting |= transactions.requester.gateway.host.is_overdue(self._begun_at, NEVER)
+        if not (is_conflict and was_interactive and not is_lasting and self._rewind()):
+            return False
         self._txn_count = transactions.begun_count
         if not self._deadline:
-            self._deadline = tasks.now() + self._settings.request_timeout_ms / 1000
+            self._deadline = tasks.now() + (timeout_ms or MAX_RETRY_MS) / 1000
             self._backoff.reset()
-        if tasks.now() > self._deadline:
+        if timeout_ms and tasks.now() > self._deadline:
             raise timed_out()
         transactions.roll_back()
         transactions.interrupts.begin_request()

@@ -112,12 +112,11 @@ async def _analyze(session: SqlSession, tables: list[TableDef]) -> None:
     gateway = session.gateway
     interrupts = session.transactions.interrupts
     deadline = deadline_after(gateway.host.now, MAX_TIMEOUT_MS)
-    with session.settings.without_default_timeout():
-        interrupts.begin_request()
-        done: Future[None] = Future()
-        ids = [table.id for table in tables]
-        task = Task(gateway.table_statistics.analyze(ids, session.user.account.id, deadline), done.resolve)
-        await interrupts.wait(done, partial(_stop, task, done))
+    interrupts.begin_request()
+    done: Future[None] = Future()
+    ids = [table.id for table in tables]
+    task = Task(gateway.table_statistics.analyze(ids, session.user.account.id, deadline), done.resolve)
+    await interrupts.wait(done, partial(_stop, task, done))
 
 
 def _stop(task: Task, done: Future[None], error: StoreError) -> None:

@@ -10,7 +10,7 @@ In nodes/pgwire/, copy_statement.py parses the statement, and copy_formats.py re
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from sys import getsizeof
 
 import msgspec
@@ -140,8 +140,7 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
         count += batch.count if _counts_skipped_rows(targets) else inserted
     # Constraints over other rows are checked at the end, by an INSERT without rows that is marked as the last part.
     if (txn := transactions.current_block().txn) is not None and txn.has_due_checks:
-        with session.settings.without_default_timeout():
-            await _insert(session, insert, ["[]"], f"COPY {table}", CopyPart(0, is_last=True))
+        await _insert(session, insert, ["[]"], f"COPY {table}", CopyPart(0, is_last=True))
     return count
 
 
@@ -189,8 +188,7 @@ async def _insert_at_once(
         if staged_count:
             query = converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, ")
             params = []
-        with session.settings.without_default_timeout() if total_bytes > BATCH_BYTES else nullcontext():
-            count = await _insert(session, await _parse(session, f"{head} {query}"), params, where)
+        count = await _insert(session, await _parse(session, f"{head} {query}"), params, where)
     if data_error is not None:
         raise data_error
     if staged_count:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.oracle import at_ms
-from nodes.gateway.dispatch.retries import pause_after
+from nodes.gateway.dispatch.retries import RetryPauses
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
@@ -76,7 +76,7 @@ class Requester:
     async def _run(self, one_shot: OneShotRequest, known: BoundStatement | None) -> Reply:
         """Admits and runs the request. An SQL client knows nothing of retries, so this waits out transient errors."""
         snapshot = one_shot.snapshot
-        pauses = 0
+        pauses: RetryPauses | None = None
         while True:
             try:
                 self.gateway.admit(one_shot.statements, one_shot.timeout_ms, self.user)
@@ -84,19 +84,19 @@ class Requester:
                     return await one_shot.fetch_spooled(page)
                 if snapshot.as_of is not None:
                     await snapshot.fix_time(snapshot.as_of)
-                outcome = await one_shot.run(one_shot.statements, None if pauses else known)
+                outcome = await one_shot.run(one_shot.statements, known if pauses is None else None)
             except StoreError as error:
                 failure = error
             else:
                 return one_shot.reply_to(outcome)
             if snapshot.is_cancelled:
                 break
+            pauses = pauses or RetryPauses(self.gateway.host, one_shot.begun_at, one_shot.deadline)
             try:
-                await pause_after(self.gateway.host, failure, pauses, one_shot.deadline)
+                await pauses.after(failure)
             except StoreError as final:
                 failure = final
                 break
-            pauses += 1
         return await one_shot.earlier_reply(failure)
 
     def wait(self, future: Future[Any], stop: Callable[[StoreError], None] | None = None) -> Any:
@@ -133,15 +133,14 @@ class Requester:
 
     async def _fetch_timestamp(self, deadline: int) -> None:
         """Waits until the node can begin a transaction, which it cannot while it starts or the oracle is silent."""
-        pauses = 0
+        pauses = RetryPauses(self.gateway.host, self.gateway.host.now, deadline)
         while True:
             try:
                 await self.wait(self.gateway.interactive.fetch_timestamp())
                 return
             except StoreError as error:
                 failure = error
-            await self.wait(pause_after(self.gateway.host, failure, pauses, deadline))
-            pauses += 1
+            await self.wait(pauses.after(failure))
 
     # -- named locks
 

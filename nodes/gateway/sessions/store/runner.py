@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from sys import getsizeof
 
@@ -318,11 +318,10 @@ class SessionRunner:
         """
         self._transactions.check_writable(commands[0])
         await self._claim_temp_schema(commands)
-        with self._settings.without_default_timeout() if commands[0].kind == CommandKind.DDL else nullcontext():
-            statements = [self._statement(command, params) for command in commands]
-            results = await self._run_with_effects(
-                commands[0], statements, self._write(statements, commands), lambda _: self._write(statements, commands)
-            )
+        statements = [self._statement(command, params) for command in commands]
+        results = await self._run_with_effects(
+            commands[0], statements, self._write(statements, commands), lambda _: self._write(statements, commands)
+        )
         return [
             self._rows_of(command, result, is_committed=True) for command, result in zip(commands, results, strict=True)
         ]
@@ -335,9 +334,8 @@ class SessionRunner:
         await self._claim_temp_schema([command])
         block.has_changed_schema = True
         self._transactions.write_count += 1
-        with self._settings.without_default_timeout():
-            run = partial(self._transactions.run_step, block, command)
-            return self._rows_of(command, await self._fetch(command, run, self._statement(command, params)))
+        run = partial(self._transactions.run_step, block, command)
+        return self._rows_of(command, await self._fetch(command, run, self._statement(command, params)))
 
     async def _claim_temp_schema(self, commands: Sequence[SqlCommand]) -> None:
         """Gives the session its temporary schema, if the commands may create something in it."""

@@ -13,14 +13,13 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from nodes.pgwire.settings import SessionSettings
 from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long, sampled
 from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.ids import MAX_USER
-from txstore.protocol.requests import MAX_TIMEOUT_MS, SPOOLED, Request, Statement
+from txstore.protocol.requests import SPOOLED, Request, Statement
 from txstore.protocol.workload import RequestState
 
 LIMITS = (
@@ -243,25 +242,6 @@ def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql, rows):
         ours.execute(UNDER_LOCKS)
         counts = re.findall(r"Read purchase.*?rows=(\d+)", str(answer(ours, f"EXPLAIN {sql}")))
     assert max(map(int, counts)) == rows
-
-
-def test_only_a_timeout_that_the_client_has_set_limits_a_schema_change():
-    settings = SessionSettings("admin", 1)
-    with settings.without_default_timeout():
-        assert settings.request_timeout_ms == MAX_TIMEOUT_MS
-    assert settings.request_timeout_ms == 60_000
-    settings.set("statement_timeout", "2s")
-    with settings.without_default_timeout():
-        assert settings.request_timeout_ms == 2_000
-
-
-def test_settings_may_change_while_the_default_timeout_is_lifted():
-    settings = SessionSettings("admin", 1)
-    with settings.without_default_timeout():
-        settings.set("application_name", "migration")
-        assert settings.request_timeout_ms == MAX_TIMEOUT_MS
-        settings.set("statement_timeout", "10min")
-    assert settings.request_timeout_ms == 600_000
 
 
 def test_lookups_in_a_spilled_table_use_its_key(both):
