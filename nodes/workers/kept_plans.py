@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodes.lru import LruCache
 from nodes.postgres.execution.evaluation import EvaluateGathered
+from nodes.postgres.execution.table_cache import ReadCache
 from nodes.postgres.routines.code import EvaluateCode
 from nodes.sql.plans.gathered import GatherPlan
 from nodes.workers.tasks import WorkerTask
@@ -91,11 +92,17 @@ class ReceivedPlans:
 
 
 def _evaluation_in(task: WorkerTask) -> EvaluateGathered | None:
-    work = task.work.task.work if isinstance(task.work, EvaluateCode) else task.work
-    return work if isinstance(work, EvaluateGathered) else None
+    match task.work:
+        case EvaluateCode():
+            return task.work.task.work
+        case ReadCache():
+            return task.work.work
+    return task.work if isinstance(task.work, EvaluateGathered) else None
 
 
 def _with_evaluation(task: WorkerTask, work: EvaluateGathered, forgotten_plans: list[int]) -> WorkerTask:
     if isinstance(task.work, EvaluateCode):
         return WorkerTask(task.path, replace(task.work, task=replace(task.work.task, work=work)), forgotten_plans)
+    if isinstance(task.work, ReadCache):
+        return WorkerTask(task.path, replace(task.work, work=work), forgotten_plans)
     return WorkerTask(task.path, work, forgotten_plans)

@@ -29,7 +29,7 @@ from nodes.gateway.host import GatewayHost
 from nodes.gateway.snapshots import SnapshotRegistry
 from nodes.gateway.tasks import Task
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
-from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
+from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache, Unchanged
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.fragments import FeedPart, FeedScan, Fragment
 from nodes.sql.gather.read_context import ReadContext
@@ -60,18 +60,25 @@ _decode_counts = msgspec.msgpack.Decoder(list[tuple[msgspec.Raw, int, int]]).dec
 class TableCopy:
     """The gateway's record of one version of a table that it has copied, or may copy.
 
-    `ts` is a timestamp that the copy has reached, or 0 if there is no copy. Its work is charged to `user`. `used_at` is
-    the tick of its last use, and `blocked_until` the tick before which a failed copy is not tried again.
+    The copy has `reached` some timestamps, unless there is none. Its work is charged to `user`. `used_at` is the tick
+    of its last use, and `blocked_until` the tick before which a failed copy is not tried again.
     """
 
     def __init__(self, table: TableDef, user: int) -> None:
         self.table = table
         self.user = user
-        self.ts = self.large_reads = self.used_at = self.blocked_until = 0
+        self.reached = Unchanged()
+        self.large_reads = self.used_at = self.blocked_until = 0
+
+    @property
+    def ts(self) -> int:
+        """Returns the latest timestamp that the copy has reached, or 0 if there is no copy."""
+        return self.reached.until
 
     def reset(self) -> None:
         """Notes that there is no copy. It takes new large reads to make one."""
-        self.ts = self.large_reads = 0
+        self.reached = Unchanged()
+        self.large_reads = 0
 
 
 class TableCache:
@@ -189,25 +196,23 @@ class TableCache:
         snapshot = reads.access
         assert isinstance(snapshot, SnapshotAccess), "copies know nothing of locks and uncommitted writes"
         for _ in range(MAX_ROUNDS):
-            since = [cached.ts for cached in copies]
+            known = [cached.reached for cached in copies]
             fragments = [_changes_of(cached) for cached in copies]
             parts = dict.fromkeys(self._host.shards.names, fragments)
             changes: Any = await snapshot.run(parts, reads.deadline)
-            task = ReadCache([cached.table for cached in copies], since, snapshot.ts, list(changes.values()), work)
-            response: tuple[list[int], GatherResult | None] = await reads.compute(task)
-            # `reached` has the timestamp of each copy after these changes. `outcome` is None if `work` has not run.
-            reached, outcome = response
-            for position, copy in enumerate(copies):
-                # The worker reports 0 for a copy that is lost.
-                if copy.ts == since[position] and not reached[position]:
+            task = ReadCache([cached.table for cached in copies], known, snapshot.ts, list(changes.values()), work)
+            response: tuple[list[Unchanged], GatherResult | None] = await reads.compute(task)
+            reached, outcome = response  # `outcome` is None if `work` has not run
+            for copy, before, after in zip(copies, known, reached, strict=True):
+                if copy.reached == before and not after.until:
                     copy.reset()
-                elif copy.ts:
-                    copy.ts = max(copy.ts, reached[position])
+                elif 0 < copy.ts < after.until:
+                    copy.reached = after
             if outcome is not None or not all(cached.ts for cached in copies):
                 return outcome
             # Copies that are behind the snapshot get another round of changes. Otherwise a statement with a later
             # snapshot has moved them past this one, and only a fresh snapshot can help.
-            if min(reached) >= snapshot.ts and (work is None or not snapshot.restart()):
+            if min([until for _, until in reached]) >= snapshot.ts and (work is None or not snapshot.restart()):
                 break
         return None
 
@@ -274,7 +279,7 @@ class TableCache:
                 self._snapshots.hold(snapshot.ts)
                 await reads.compute(FillCopy(copy.table, snapshot.ts, number, page.packed, scan.is_done))
                 number += 1
-            copy.ts = snapshot.ts
+            copy.reached = Unchanged(snapshot.ts, snapshot.ts)
         except StalePlan:
             copy.reset()
         except StoreError as error:

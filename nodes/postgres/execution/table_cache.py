@@ -3,9 +3,10 @@
 nodes/gateway/execution/table_cache.py decides what is copied, and reads the rows and their changes. A file lock lets
 one worker at a time change the database. A SELECT takes its snapshot under that lock, and then runs without it.
 
-*Invariant*: a copy with a row in `txstore_cached` equals its table at each timestamp from `changed_ts` to `ts`. That
-row changes in one transaction with the copy. So every task can be repeated, and each checks that row instead of relying
-on what the gateway remembers of the copy.
+*Invariant*: a complete copy with a row in `txstore_cached` equals its table at the timestamp `changed_ts`. That row
+changes in one transaction with the copy. So every task can be repeated, and each checks that row instead of relying on
+what the gateway remembers of the copy. The gateway remembers how long the table has stayed as it was (`Unchanged`), so
+a SELECT that finds no changes writes nothing.
 """
 
 from __future__ import annotations
@@ -41,27 +42,34 @@ from txstore.protocol.requests import StatementContext
 _decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
 
+class Unchanged(NamedTuple):
+    """Says that a table has the same rows at each timestamp from `since` to `until`. Zeros stand for a lost copy."""
+
+    since: int = 0
+    until: int = 0
+
+
 class CopyState(NamedTuple):
     """Says how far the copy of a table has come, as a row of `txstore_cached`.
 
-    `id` and `version` are the table's. The copy equals the table from `changed_ts` to `ts`, and `ts` is 0 until the
-    copy is complete. `pages` counts the pages with which it was filled.
+    `id` and `version` are the table's. `pages` counts the pages with which it was filled, and is COMPLETE after the
+    last one.
     """
 
     id: int = 0
     version: int = 0
     changed_ts: int = 0
-    ts: int = 0
     pages: int = 0
 
 
+COMPLETE = -1
 _READ_STATES = (
     Command("DELETE FROM txstore_cached WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)"),
     Command(f"SELECT relation, {', '.join(CopyState._fields)} FROM txstore_cached"),
 )
 # `changes` counts the changed rows, so that `CleanCache` knows when a VACUUM is due.
-_WRITE_STATE = """INSERT INTO txstore_cached AS c VALUES ($1, $2, $3, $4, $5, $6, 0)
-    ON CONFLICT (id) DO UPDATE SET (changed_ts, ts, pages, changes) = ($4, $5, $6, c.changes + $7)"""
+_WRITE_STATE = """INSERT INTO txstore_cached AS c VALUES ($1, $2, $3, $4, $5, 0)
+    ON CONFLICT (id) DO UPDATE SET (changed_ts, pages, changes) = ($4, $5, c.changes + $6)"""
 
 
 class LockedCache:
@@ -99,11 +107,7 @@ class LockedCache:
             script.append(loader.copy_in(table, [])[0])
             copies.append(loader.copy_in(table, added)[1])
         values = table.sql_name, *map(str, state), str(max(len(deleted), len(added)))
-        write_state = Command(_WRITE_STATE, values)
-        if script:
-            self.connection.commit("; ".join([*script, script_of([write_state])]), copies)
-        else:
-            self.connection.fetch([write_state])
+        self.connection.commit("; ".join([*script, script_of([Command(_WRITE_STATE, values)])]), copies)
 
 
 @contextmanager
@@ -171,8 +175,8 @@ class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
     def run(self, evaluator: Evaluator) -> None:
         table = self.table
         added = rows.unpack(self.table, self.packed)
-        before = CopyState(table.id, table.version, self.ts, 0, self.number)
-        after = before._replace(ts=self.ts if self.is_last else 0, pages=self.number + 1)
+        before = CopyState(table.id, table.version, self.ts, self.number)
+        after = before._replace(pages=COMPLETE if self.is_last else self.number + 1)
         with _locked(evaluator, namespace_of(table.name)) as cache:
             state = cache.state(table)
             if not cache.is_current(table.id, table.version) or (self.number and state not in (before, after)):
@@ -226,33 +230,33 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
     """A task that advances the copies of `tables` towards `ts`, and runs the SELECT `work` if all of them are right for
     `ts`.
 
-    `changes` has each shard's change feeds of these tables, which begin at the timestamps `since`. It returns the
-    timestamp that each copy has reached, or 0 if the copy is lost, and the result if there is one.
+    `changes` has each shard's change feeds of these tables, which begin where the `known` intervals end. It returns the
+    interval that each copy has reached, and the result if there is one.
     """
 
-    result_type: ClassVar[Any] = tuple[list[int], GatherResult | None]
+    result_type: ClassVar[Any] = tuple[list[Unchanged], GatherResult | None]
     tables: list[TableDef]
-    since: list[int]
+    known: list[Unchanged]
     ts: int
     changes: list[msgspec.Raw]
     work: EvaluateGathered | None
 
-    def run(self, evaluator: Evaluator) -> tuple[list[int], GatherResult | None]:
+    def run(self, evaluator: Evaluator) -> tuple[list[Unchanged], GatherResult | None]:
         by_table = zip(*map(_decode_rows, self.changes), strict=True)
         feeds = [[response.rows[0] for response in shards] for shards in by_table]
         with _locked(evaluator, namespace_of(self.tables[0].name)) as cache:
-            states = [
-                self._advance(cache, *arguments) for arguments in zip(self.tables, self.since, feeds, strict=True)
+            reached = [
+                self._advance(cache, *arguments) for arguments in zip(self.tables, self.known, feeds, strict=True)
             ]
             result = None
-            if self.work is not None and all(state.changed_ts <= self.ts <= state.ts for state in states):
+            if self.work is not None and all(since <= self.ts <= until for since, until in reached):
                 result = _CachedEvaluation(cache, self.work).run()
                 if evaluator.catalog_version != cache.database.entries.version:
                     result = None  # another worker may have replaced a view or a type just before the statement
-            return [state.ts for state in states], result
+            return reached, result
 
-    def _advance(self, cache: LockedCache, table: TableDef, since: int, feeds: list[list[Any]]) -> CopyState:
-        """Applies the changes to one table's copy, and returns its new state, which is all zeros if the copy is lost.
+    def _advance(self, cache: LockedCache, table: TableDef, known: Unchanged, feeds: list[list[Any]]) -> Unchanged:
+        """Applies the changes to one table's copy, and returns the timestamps at which it then equals the table.
 
         `feeds` has one item for each shard: a page of changes, and the commit timestamp of the next change or 0. A
         change is [commit timestamp, key, row before, row after, bytes].
@@ -260,29 +264,27 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
         state = cache.state(table)
         # The changes are complete only up to where the first shard's page ends.
         until = min([next_ts - 1 if next_ts else self.ts for _, next_ts in feeds])
-        # The copy is lost if it is older than the changes. It is also given up if a page ends within the very first
-        # commit, because copying again is faster than reading such a large transaction.
-        if state.ts < since or until <= since < self.ts:
-            return CopyState()
-        if state.ts >= until:
-            return state
-        changes = [change for page, _ in feeds for change in page if state.ts < change[0] <= until]
-        # A key may have changed several times. Its first `before` is deleted, and its last `after` is added.
-        oldest = {tuple(key): before for _, key, before, _, _ in reversed(changes)}
-        newest = {tuple(key): after for _, key, _, after, _ in changes}
-        state = state._replace(changed_ts=max([state.changed_ts, *(change[0] for change in changes)]), ts=until)
-        try:
-            cache.write(table, state, list(filter(None, oldest.values())), list(filter(None, newest.values())))
-        except BadRequest, ConstraintViolation, NotSupported, TooLarge:  # a stored row may break a rule (loader.py)
-            return CopyState()
-        return state
+        # The copy is lost if it lacks earlier changes. It is also given up if a page ends within the very first commit,
+        # because copying again is faster than reading such a large transaction.
+        if state.pages != COMPLETE or state.changed_ts < known.since or until <= known.until < self.ts:
+            return Unchanged()
+        if changes := [change for page, _ in feeds for change in page if state.changed_ts < change[0] <= until]:
+            # A key may have changed several times. Its first `before` is deleted, and its last `after` is added.
+            oldest = {tuple(key): before for _, key, before, _, _ in reversed(changes)}
+            newest = {tuple(key): after for _, key, _, after, _ in changes}
+            state = state._replace(changed_ts=max([change[0] for change in changes]))
+            try:
+                cache.write(table, state, list(filter(None, oldest.values())), list(filter(None, newest.values())))
+            except BadRequest, ConstraintViolation, NotSupported, TooLarge:  # a stored row may break a rule (loader.py)
+                return Unchanged()
+        return Unchanged(state.changed_ts, max(state.changed_ts, known.until, until))
 
 
 class _CachedEvaluation(Evaluation):
     """Evaluates a SELECT on the copies, instead of on rows that it loads."""
 
     def __init__(self, cache: LockedCache, work: EvaluateGathered) -> None:
-        super().__init__(cache.database, work)
+        super().__init__(cache.database, work, may_pipeline=True)
         cache.database.context = work.gathered.plan.context
         cache.database.entries.search_path = cache.database.context.search_path
         self._unlock = cache.unlock
@@ -296,17 +298,28 @@ class _CachedEvaluation(Evaluation):
         """Takes a snapshot of the copies, and then releases the cache's lock. The first SELECT fixes the snapshot."""
         names = ", ".join([stored.table.sql_name for stored in self._plan.tables])
         begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE"
-        script = f"{begin}; {self._rows_read_sql()}; SET LOCAL lock_timeout = 0; {self._session_sql()}"
-        self._read_before = _numbers(self._database.connection.run(script)[0])
+        script = f"{begin}; {self._rows_read_sql()}; SET LOCAL lock_timeout = 0"
+        connection = self._database.connection
+        if self._enter is None:
+            results = connection.run(f"{script}; {self._session_sql()}")
+        else:
+            results = connection.fetch([*commands_of(script), *self._session_commands(), *self._enter])
+            connection.send_ahead([*self._commands_ahead(), *self._last_commands()])
+        self._read_before = _numbers(results[0])
         self._unlock()
         return []
 
+    def _may_use_generic_plan(self) -> bool:
+        return False  # in large tables, the best plan depends on the values
+
     def _execute(self, before: list[Result]) -> GatherResult:
         outcome = super()._execute(before)
-        script = f"{leave_sql(self._database, self._plan.times)}; {self._rows_read_sql()}"
-        read_after = _numbers(self._database.connection.fetch(commands_of(script))[-1])
+        read_after = _numbers(self._database.connection.fetch(self._last_commands())[-1])
         outcome.cached_rows_read = [now - earlier for now, earlier in zip(read_after, self._read_before, strict=True)]
         return outcome
+
+    def _last_commands(self) -> tuple[Command, ...]:
+        return commands_of(f"{leave_sql(self._database, self._plan.times)}; {self._rows_read_sql()}")
 
     def _rows_read_sql(self) -> str:
         """Returns the query for how many rows and index entries this backend has read of each table.

@@ -352,7 +352,7 @@ ALTER TABLE pg_catalog.txstore_loaded OWNER TO txstore;
 
 -- Lists the cached tables (execution/table_cache.py). `changes` counts rows since the last VACUUM.
 CREATE TABLE pg_catalog.txstore_cached (
-    relation regclass, id int8 PRIMARY KEY, version int8, changed_ts int8, ts int8, pages int8, changes int8);
+    relation regclass, id int8 PRIMARY KEY, version int8, changed_ts int8, pages int8, changes int8);
 ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
 
 -- Returns how many rows and index entries of a cached table this backend has read, and counts until the transaction ends.
