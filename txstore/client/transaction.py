@@ -25,7 +25,15 @@ from typing import Self
 from txstore.client.balancer import Candidates
 from txstore.client.exchange import NotSent, Response, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
-from txstore.client.rpc import RESPONSE_MARGIN_S, RequestFactory, call_any_node, fence_attempt, milliseconds, summarize
+from txstore.client.rpc import (
+    RESPONSE_MARGIN_S,
+    RequestFactory,
+    call_any_node,
+    fence_attempt,
+    look_up_status,
+    milliseconds,
+    summarize,
+)
 from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
 from txstore.client.submission import MIN_ATTEMPT_S, fence_reserve, may_retry
 from txstore.errors import BadRequest, Conflict, LockLost, StoreError, TransactionAborted, TxnOutcome, Unavailable
@@ -360,6 +368,7 @@ class AsyncTransaction:
                 # Only the client that began the transaction has `info`, and knows that nobody has committed it.
                 is_aborted = self.info is not None and error.info.sqlstate == NOT_OPEN
                 if not is_aborted and not is_rolled_back(error):
+                    await self._settle_forgotten(error, seconds)
                     raise
         self._final_state = "is rolled back"
 
@@ -376,7 +385,15 @@ class AsyncTransaction:
                 self._abort_error = error
             if error.info.sqlstate == NOT_OPEN and self.info is not None:
                 error.info.outcome = TxnOutcome.DID_NOT_HAPPEN  # nobody else has asked to commit it
+            await self._settle_forgotten(error, self._left())
             raise
+
+    async def _settle_forgotten(self, error: StoreError, seconds: float) -> None:
+        """Gives the error a definite outcome if the node has forgotten the transaction, and a fence can tell."""
+        if error.info.sqlstate == NOT_OPEN and error.info.outcome == TxnOutcome.UNKNOWN:
+            with suppress(StoreError):
+                status = await look_up_status(self._channel, self.id, fence=True, seconds=seconds)
+                error.info.outcome = status.outcome
 
     def _require_open(self, check_aborted: bool = True) -> TxnChannel:
         """Returns the channel. Raises an error if the transaction has not begun or has ended."""

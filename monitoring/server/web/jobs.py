@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Callable
 from functools import partial
@@ -27,6 +28,9 @@ from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.problems import SAFE_METHODS
 
 _rejections = ThrottledLog(logging.getLogger("txstore.web"))
+# These paths are posted to, but commit nothing.
+_QUERY_PATH = "/api/v1/queries"
+_STEP_PATH = re.compile(r"/api/v1/transactions/[^/]+/(statements|rollback|savepoints(/[^/]+/rollback)?)")
 
 Handler = Callable[["HttpJob"], RawResponse]
 
@@ -129,8 +133,14 @@ class HttpJob:
         return problem(ErrorInfo(code, message, retryable=True), seconds)
 
     def _interruption(self, reason: str) -> RawResponse:
-        """Returns the error for a request that was stopped while it ran. A write has an unknown outcome."""
-        if self.scope["method"] in SAFE_METHODS:
+        """Returns the error for a request that was stopped while it ran.
+
+        One that may commit has an unknown outcome.
+        """
+        if _STEP_PATH.fullmatch(self.scope["path"]):
+            message = f"The request {reason} and was stopped. It has committed nothing: roll the transaction back."
+            return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN), 1)
+        if self.scope["method"] in SAFE_METHODS or self.scope["path"] == _QUERY_PATH:
             message = f"The request {reason} and was stopped. Nothing happened."
             return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN, retryable=True), 1)
         message = f"The request {reason} and was stopped. It is not known whether it happened."

@@ -85,4 +85,5 @@ def test_foreign_and_unused_ids_are_refused(api: ApiClient) -> None:
     select = [{"sql": "SELECT 1"}]
     for text in (foreign, "t1"):
         check_problem(post(api, f"{PATH}/{text}/statements", statements=select), 404, "not_found")
-    check_problem(post(api, f"{PATH}/{unused}/statements", statements=select), 409, "aborted", outcome="unknown")
+    response = post(api, f"{PATH}/{unused}/statements", statements=select)
+    check_problem(response, 409, "aborted", outcome="did_not_happen")

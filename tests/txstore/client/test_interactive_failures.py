@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from tests.txstore.client.adapters import NOT_OPEN, lost, sent_ops
-from tests.txstore.client.fake_node import FakeNode, aborted_status, refused, runs_statements
-from txstore.errors import BadRequest, Conflict, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
+from tests.txstore.client.fake_node import FakeNode, aborted_status, refused, runs_statements, txn_id
+from txstore.errors import BadRequest, Conflict, OutcomeUnknown, StoreError, TransactionAborted, TxnOutcome, Unavailable
 
 MakeNode = Callable[..., FakeNode]
 RunScenario = Callable[..., Any]
@@ -191,6 +191,24 @@ def test_committing_a_forgotten_and_aborted_transaction_raises_aborted(
 
     run_scenario([n1], scenario)
     assert len(n1.lookups) == 1
+
+
+@pytest.mark.parametrize(
+    ("status", "outcome"), [(aborted_status, "did_not_happen"), (lambda lookup: Unavailable("no leader"), "unknown")]
+)
+def test_a_statement_in_a_forgotten_transaction_of_another_client_gets_its_outcome_from_a_fence(
+    node: MakeNode, run_scenario: RunScenario, status: Any, outcome: str
+) -> None:
+    n1 = node(1, txn_status=status)
+    n1.txn_script = [refused(TransactionAborted("it is not open", sqlstate="25P01", outcome=TxnOutcome.UNKNOWN))]
+
+    async def scenario(cluster: Any) -> None:
+        with pytest.raises(TransactionAborted) as caught:
+            await cluster.attach(txn_id(1)).execute("UPDATE")
+        assert caught.value.info.outcome == outcome
+
+    run_scenario([n1], scenario)
+    assert {lookup.fence for lookup in n1.lookups} == {True}
 
 
 def test_a_failed_transaction_may_go_back_to_a_savepoint(node: MakeNode, run_scenario: RunScenario) -> None:
