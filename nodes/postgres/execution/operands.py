@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import chain
 from typing import Any, ClassVar
 
 import msgspec
@@ -12,6 +13,7 @@ from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import time_parameter
 from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.client.prepared import Command, commands_of
 from nodes.postgres.session.context import enter_sql
 from nodes.postgres.worker import with_database
 from nodes.sql.gather.token_queries import QueryBuilder, QueryUnion
@@ -55,13 +57,16 @@ class BuildTokenQueries(msgspec.Struct, array_like=True, tag="token queries"):
         database.load([*entries, *database.referenced(identifiers_in(self.search.sql))])
         connection = database.connection
         try:
-            connection.run(f"BEGIN; {loader.set_clock_sql(self.now_us, '')}")
+            connection.send(f"BEGIN; {loader.set_clock_sql(self.now_us, '')}")
             values = [
                 None if value is None else time_parameter(connection, type, types.printer(type)(value))
                 for type, value in self.parameters
             ]
-            connection.run(enter_sql(database, self.times))
-            (cells,), _ = connection.execute(self.search.sql, values)
+            enter = commands_of(enter_sql(database, self.times))
+            query = Command(self.search.sql, tuple(values), scope=None)
+            connection.send_ahead([*enter, query])
+            connection.fetch(enter)
+            (cells,) = chain.from_iterable(connection.receive(query))
             if sum([len(cell or b"") for cell in cells]) > MAX_OPERAND_BYTES:
                 return []
             operands = [None if cell is None else cell.decode() for cell in cells]
