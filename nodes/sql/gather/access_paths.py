@@ -10,10 +10,11 @@ among the paths by the values, and reads.py or an inline plan reads the rows.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
+from nodes.lru import LruCache
 from nodes.sql.gather import indexes
 from nodes.sql.gather.estimates import key_expressions
 from nodes.sql.gather.row_filters import RowFilter, Tuples
@@ -21,6 +22,10 @@ from nodes.sql.plans.gathered import IndexedTable, SortKey
 from nodes.sql.schema import TableDef
 from nodes.sql.values.engine_literals import literal
 from txstore.protocol.requests import Value
+
+MAX_CACHED_BYTES = 8 << 20  # of the paths that a process keeps, with the definitions that they keep alive
+PATH_BYTES = 2 << 10
+COLUMN_BYTES = 200
 
 # These match the engine's SQL for simple conditions on a column (pushdown/expressions.py).
 _COLUMN = r'("(?:[^"]|"")+")'
@@ -88,18 +93,28 @@ class AccessPath:
         return row_filter.tries > 0 or (self.is_exact and (self.index is None or self.is_full_order))
 
 
-def candidates(stored: IndexedTable, row_filter: RowFilter) -> list[AccessPath]:
+_by_form = LruCache[Hashable, list[AccessPath]](MAX_CACHED_BYTES)
+
+
+def candidates(stored: IndexedTable, row_filter: RowFilter) -> Sequence[AccessPath]:
     """Returns the path through the table itself, followed by those through the indexes that can spare it a scan.
+    Filters of the same form share them, so nobody may change them.
 
     An inverted index is no path, but adds an equality on the primary key to the filter (token_searches.py).
     """
+    if (form := row_filter.form()) is None:
+        return _find_paths(stored, row_filter)
+    key = (stored.table, tuple(stored.indexes), form)
+    if (paths := _by_form.get(key)) is None:
+        paths = _find_paths(stored, row_filter)
+        definitions = COLUMN_BYTES * sum([len(table.columns) for table in (stored.table, *stored.indexes)])
+        _by_form.put(key, paths, definitions + sum(map(len, row_filter.conjuncts)) + PATH_BYTES * len(paths))
+    return paths
+
+
+def _find_paths(stored: IndexedTable, row_filter: RowFilter) -> list[AccessPath]:
     direct = table_path(stored.table, row_filter)
-    return [direct, *index_paths(stored, row_filter, direct)]
-
-
-def index_paths(stored: IndexedTable, row_filter: RowFilter, direct: AccessPath) -> list[AccessPath]:
-    """Returns the `candidates` after `direct`, which is the path through the table."""
-    paths = []
+    paths = [direct]
     for index in _mentioned_indexes(stored, row_filter):
         if (path := index_path(index, stored.table, row_filter)) is None:
             continue

@@ -133,11 +133,11 @@ def choose(
     if not all(tuples for _, tuples in row_filter.equal):  # no row can match, and there is no key to search by
         return [Choice(AccessPath(None, ()), [()], 0.0, 0.0, 0.0)]
     estimate = _Estimate(stored.table, row_filter, statistics)
-    direct = estimate.of(paths[0] if paths else access_paths.table_path(stored.table, row_filter))
-    if not stored.indexes or (direct.path.is_unique and len(direct.prefixes) <= FEW_KEYS):
+    paths = paths or access_paths.candidates(stored, row_filter)
+    direct = estimate.of(paths[0])
+    if direct.path.is_unique and len(direct.prefixes) <= FEW_KEYS:
         return [direct]
-    by_index = paths[1:] if paths else access_paths.index_paths(stored, row_filter, direct.path)
-    usable = [path for path in by_index if path.is_usable(row_filter)]
+    usable = [path for path in paths[1:] if path.is_usable(row_filter)]
     cheaper = [choice for choice in map(estimate.of, usable) if choice.cost < estimate.cost_to_beat(direct)]
     cheaper.sort(key=lambda choice: (choice.cost, -choice.path.depth, not choice.path.is_ordered))
     return [*cheaper, direct]

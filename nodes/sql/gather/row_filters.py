@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, product, takewhile
 from math import prod
@@ -68,6 +68,24 @@ class RowFilter:
         restated = set(self.restated)
         return [conjunct for conjunct in self.conjuncts if conjunct not in restated] + (
             [] if self.is_complete else [""]
+        )
+
+    def form(self) -> Hashable | None:
+        """Returns all that its access paths depend on, or None if it has so many values that `keys` may omit some."""
+        if prod([len(tuples) for _, tuples in self.equal]) > min(MAX_LOCKED_KEYS, MAX_LOOKUP_KEYS):
+            return None
+        return (
+            tuple([tuple(exprs) for exprs, _ in self.equal]),
+            tuple(self.conjuncts),
+            tuple([bound[0] for bound in self.ranges]),
+            tuple([pattern[0] for pattern in self.patterns]),
+            tuple(self.restated),
+            self.is_complete,
+            tuple(self.order),
+            self.is_full_order,
+            self.limit > 0,
+            self.tries > 0,
+            self.is_page,
         )
 
     def add_range(self, compared: str, operator: str, value: Value) -> None:
