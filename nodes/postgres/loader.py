@@ -16,13 +16,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 import msgspec
 
 from nodes.graphs import closure
 from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.scripts import PAUSE_DOMAINS_SQL
 from nodes.postgres.client.connection import PostgresConnection, Result, texts
 from nodes.postgres.client.prepared import Command
 from nodes.sql.catalog import Catalog
@@ -45,6 +46,8 @@ ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more 
 MAX_CACHED_TABLES = 512  # the statements for so many tables are kept
 
 OWN_ROLE_SQL = "CALL pg_catalog.txstore_become('txstore')"  # ends the role of a client, or of a table's owner
+# Until the rollback, domains have their CHECKs only while the transaction has another role than ours.
+GUARD_DOMAINS_SQL = f"SET LOCAL txstore.guards_domains = on; {PAUSE_DOMAINS_SQL}"
 STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")  # stored texts have these settings, whatever the session's
 _GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
 
@@ -115,6 +118,20 @@ def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool 
     """Returns the statement after which new rows of the `written` tables are validated again. `skipped` is an
     expression for the ids of indexes that are not needed."""
     return _with_writers_times(f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})")
+
+
+def guard_domains_sql(database: EmbeddedDatabase, tables: Iterable[TableDef]) -> str:
+    """Returns GUARD_DOMAINS_SQL if our own statements on these tables could run the CHECK of a domain, or else "".
+
+    Each of them plans the expressions of the table's indexes, before it can switch to the role of its owner.
+    """
+
+    def needs_guard(table: TableDef) -> bool:
+        index_defs = [entry for entry in database.entries.dependents(table) if entry.kind == EntryKind.INDEX]
+        return database.may_use_domain(filter(_may_run_code, index_defs))
+
+    needs = [database.derived((guard_domains_sql, table.id), partial(needs_guard, table)) for table in tables]
+    return GUARD_DOMAINS_SQL if any(needs) else ""
 
 
 def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], fills: list[Command]) -> list[Command]:

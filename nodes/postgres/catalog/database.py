@@ -38,6 +38,7 @@ from nodes.postgres.catalog.scripts import (
     literal_list,
     needs_stubs,
     order_sql,
+    with_paused_domains,
     with_stubs,
     without_domain_checks,
 )
@@ -425,6 +426,10 @@ class EmbeddedDatabase:
             lambda entry: [*catalog.dependencies(entry), *catalog.parts(entry), *routines.named_by(catalog, entry)],
         )
 
+    def may_use_domain(self, entries: Iterable[TableDef]) -> bool:
+        """Returns whether planning an expression of these entries, or of their parts, may meet a domain."""
+        return any(entry.kind == EntryKind.DOMAIN for entry in self.with_named(entries))
+
     def needs_loading(self, entry: TableDef) -> bool:
         is_built_in = (entry.kind, entry.short_name) == (EntryKind.SCHEMA, "public")
         return entry.name not in self._loaded and entry.name not in self.broken and not is_built_in
@@ -532,6 +537,8 @@ class EmbeddedDatabase:
             else []
         )
         scripts = list(map(self._loading_sql, entries))
+        if self.may_use_domain(entries):
+            scripts = with_paused_domains(scripts)
         insert = _insert_sql(loaded)
         # The loader borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}

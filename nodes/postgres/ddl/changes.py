@@ -27,7 +27,7 @@ from nodes.postgres.catalog import broken, public_schema
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
-from nodes.postgres.catalog.scripts import UNSTUB_SQL, stub_sql
+from nodes.postgres.catalog.scripts import PAUSE_DOMAINS_SQL, UNSTUB_SQL, stub_sql
 from nodes.postgres.client.sandbox import FoldingSandbox, Sandbox
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
@@ -339,6 +339,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             database.connection.run("CALL txstore_resume_constraints()")
         with reading_printed_texts():
             after = describe_after(database, objects, before)
+        database.connection.run(PAUSE_DOMAINS_SQL)  # the trials plan expressions with our own role
         old_names = {obj.name for obj in before.values()}
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         examined = frozenset([entry.name for entry in inlining])
@@ -592,7 +593,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         init_sql = init_sequences_sql(self.request, affected)
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
         keys = loader.prepare_keys_sql(table_pass.indexes, self.request.times, skips_loaded=False)
-        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}; {keys}")
+        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}; {keys}; {loader.GUARD_DOMAINS_SQL}")
         existing_rules = self._existing_rules(database)
         if table_pass.names is None:
             script, data = loader.copy_in(table_pass.source, stored)

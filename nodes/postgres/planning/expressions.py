@@ -20,9 +20,11 @@ from txstore.protocol.quoting import quote_literal
 
 
 class EmbeddedExpressions:
-    """The `ExpressionSource` of one statement. `plan_of` returns PostgreSQL's plan of a query of our own."""
+    """The `ExpressionSource` of one statement. `plan_of` returns PostgreSQL's plan of a query of our own, after a
+    script.
+    """
 
-    def __init__(self, database: EmbeddedDatabase, plan_of: Callable[[str], Node]) -> None:
+    def __init__(self, database: EmbeddedDatabase, plan_of: Callable[[str, str], Node]) -> None:
         self._database = database
         self._plan_of = plan_of
 
@@ -35,8 +37,9 @@ class EmbeddedExpressions:
         if index.calls_routine or detail.checked_types or index.name in self._database.broken:
             return None
         keys = ", ".join([key.tokens.indexed for key in detail.keys if key.tokens is not None])
+        query = f"SELECT {keys} FROM {table.sql_name} WHERE {detail.condition or 'true'}"
         try:
-            scan = self._plan_of(f"SELECT {keys} FROM {table.sql_name} WHERE {detail.condition or 'true'}")["planTree"]
+            scan = self._plan_of(query, loader.guard_domains_sql(self._database, [table]))["planTree"]
         except BadRequest:
             return None
         if scan[""] != "SEQSCAN":

@@ -183,7 +183,8 @@ class CodeRun(Evaluation):
 
     def _begin_sql(self) -> str:
         keys = loader.prepare_keys_sql(self._indexes, self._plan.times, skips_loaded=True)
-        return "; ".join([super()._begin_sql(), *self._added_checks, keys])
+        guard = loader.GUARD_DOMAINS_SQL if self._reach.may_run_ddl else ""  # the code may create any index
+        return "; ".join([super()._begin_sql(), guard, *self._added_checks, keys])
 
     @property
     def _indexes(self) -> list[TableDef]:

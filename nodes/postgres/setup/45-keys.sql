@@ -40,6 +40,17 @@ CREATE PROCEDURE pg_catalog.txstore_forget_inlined() SECURITY DEFINER LANGUAGE p
     UPDATE pg_constraint SET conenforced = conenforced WHERE contypid >= 16384 AND conbin::text ~ ':funcid \d{5}';
 END $$;
 
+-- Pauses the CHECKs of all domains, or ends that, whether or not they are suspended too. The planner runs parts of a CHECK
+-- whenever it meets the domain, as in an index or in a body that it inlines. An index keeps its planned expressions.
+CREATE PROCEDURE pg_catalog.txstore_pause_domains(pauses bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    UPDATE pg_constraint SET contype = CASE WHEN pauses THEN '~' WHEN conenforced THEN 'c' ELSE '-' END
+        WHERE contypid >= 16384 AND CASE WHEN pauses THEN contype IN ('c', '-') ELSE contype = '~' END;
+    IF FOUND THEN
+        UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE concat(indexprs, indpred) <> '');
+    END IF;
+END $$;
+
 -- Declares the users' functions with these names immutable, and those in the indexes of tables with these names
 -- (`with_stubs` in catalog/scripts.py). On a Unix socket, their new body returns NULL. The idle `probin` keeps the original.
 CREATE PROCEDURE pg_catalog.txstore_stub_functions(names name[], keeps_bodies bool DEFAULT false) SECURITY DEFINER

@@ -14,20 +14,8 @@ CREATE PROCEDURE pg_catalog.txstore_disable_routine(id regprocedure) SECURITY DE
         prosrc = 'BEGIN RAISE feature_not_supported USING MESSAGE = ''a function of a user in the table cache''; END'
     WHERE oid = id AND prokind <> 'a' $$;
 
--- Replaces the suspended CHECKs of domains that may lead to a user's function by the CHECK of the domain `model`.
--- The pattern is `_CONVERTS_TO_ANY_TYPE` of nodes/sql/routines.py.
-CREATE PROCEDURE pg_catalog.txstore_replace_calling_checks(model regtype) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    UPDATE pg_constraint AS c SET contype = 'c', conbin = (SELECT conbin FROM pg_constraint WHERE contypid = model)
-    WHERE contype = '-' AND (conbin::text ~ 'COERCETODOMAIN ' OR txstore_checked_types(conbin::text) <> '{}'
-        OR pg_get_expr(conbin, 0) ~ '(pg_input_\w+|(domain|array|record|range)_in)\('
-        OR EXISTS (SELECT FROM pg_depend WHERE (classid, objid, refclassid) = (c.tableoid, c.oid, 'pg_proc'::regclass)
-            AND refobjid >= 16384 AND refobjid NOT IN (SELECT id FROM txstore_members)));
-END $$;
-
 -- Simplifies the expressions of these indexes, and the generated columns of these tables, as our own queries will. The
 -- caller watches whether code runs. A body that cannot be inlined is no obstacle, because it fails only those queries.
--- A constant in a body runs the CHECKs of its domains, which may go another way there. So none of these runs here.
 CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql AS $$
 DECLARE target regclass; item text; BEGIN
     FOR target, item IN SELECT relation, expression FROM (
@@ -43,10 +31,8 @@ DECLARE target regclass; item text; BEGIN
             PERFORM txstore_suspend_domains();
             EXECUTE format($f$CREATE SCHEMA txstore_folding;
                 CREATE VIEW txstore_folding.item AS SELECT pg_catalog.num_nulls(%s) FROM %s;
-                CREATE DOMAIN txstore_folding.refusing AS int CHECK (pg_catalog.txstore_refuse(%L) IS NULL);
                 GRANT USAGE ON SCHEMA txstore_folding TO txstore_login; GRANT SELECT ON txstore_folding.item TO txstore_login$f$,
-                item, target, 'a call of your function with only constants in an index or a generated column: write ARRAY[…] or ROW(…)');
-            CALL txstore_replace_calling_checks(to_regtype('txstore_folding.refusing'));
+                item, target);
             CALL txstore_become('txstore_login');
             DISCARD PLANS;
             BEGIN

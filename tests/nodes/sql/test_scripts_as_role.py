@@ -215,3 +215,43 @@ def test_explain_analyze_needs_the_privileges_of_its_write_and_shows_no_other_ta
     assert "hidden" not in plan
     connection.execute("RESET ROLE")
     assert connection.execute("SELECT id FROM hidden").fetchall() == [(2,)]
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        pytest.param("n + cardinality(listed(n))", id="constant in a body"),
+        pytest.param("n::folded", id="call with constants"),
+    ],
+)
+def test_the_check_of_a_domain_in_an_index_never_runs_with_other_rights(sessions, key):
+    """The planner runs such a CHECK, or a part of it, whenever it reads the index."""
+    is_ordinary = "NOT pg_has_role('pg_maintain', 'USAGE')"
+    body = f"BEGIN ASSERT {is_ordinary}; RETURN 100; END"
+    lines = (
+        f"CREATE FUNCTION spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $${body}$$",
+        "CREATE DOMAIN folded AS int CHECK (VALUE < spy(1))",
+        f"CREATE DOMAIN watched AS int CHECK ({is_ordinary})",
+        "CREATE FUNCTION listed(n int) RETURNS int[] IMMUTABLE LANGUAGE sql AS $$SELECT '{1}'::public.watched[] $$",
+        "CREATE TABLE t (id int PRIMARY KEY, n int, tags int[]); INSERT INTO t VALUES (1, 1), (2, 2)",
+        f"CREATE UNIQUE INDEX ON t (({key}))",
+        "CREATE INDEX ON t USING gin (tags)",
+        "INSERT INTO t VALUES (3, 3)",
+        "INSERT INTO t VALUES (4, 3) -- fails",
+        "INSERT INTO t VALUES (4, 100)" + " -- fails" * ("folded" in key),
+        "INSERT INTO t VALUES (3, 3) ON CONFLICT (id) DO UPDATE SET n = 1 / (t.n - 3) -- fails",
+        "UPDATE t SET tags = ARRAY[n] WHERE md5(n::text) > ''",
+        "SELECT id FROM t WHERE tags @> '{2}' FOR UPDATE",
+        "SELECT id FROM t WHERE md5(n::text) > '' ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED",
+        "DO $$ BEGIN UPDATE t SET n = n + 10 WHERE id = 1; END $$",
+        "CREATE TABLE child (id int REFERENCES t ON DELETE CASCADE); INSERT INTO child VALUES (2)",
+        "DELETE FROM t WHERE id = 2",
+        f"ALTER TABLE t ADD copy int GENERATED ALWAYS AS ({key}) STORED",
+        "ALTER DOMAIN folded ADD CHECK (VALUE <> spy(2))",
+        "ALTER DOMAIN watched ADD CHECK (VALUE <> spy(VALUE))",
+        "DO $$ BEGIN ALTER TABLE t ADD more int; INSERT INTO t VALUES (5, 5); END $$",
+        "REINDEX TABLE t",
+        "TABLE t",
+    )
+    found = [line + diff for line in lines if (diff := mismatch(sessions, line))]
+    assert not found, "\n".join(found)

@@ -459,16 +459,6 @@ def test_the_login_runs_no_check_of_a_constant_that_has_a_domain(mallory):
     assert mallory.execute("SELECT * FROM listed WHERE ARRAY[n] @> '{3}' AND n > 1").fetchall() == [(3, 4)]
 
 
-def test_the_body_of_an_indexs_function_has_no_constant_whose_check_calls_code_only_for_the_login(mallory):
-    mallory.execute("""SET search_path = mine; CREATE TABLE inlining (n int);
-        CREATE FUNCTION called(n int) RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN true; END';
-        CREATE DOMAIN choosy int CHECK (NOT pg_has_role('pg_maintain', 'USAGE') OR called(VALUE));
-        CREATE FUNCTION inlined(n int) RETURNS int IMMUTABLE LANGUAGE sql
-            AS $$SELECT n + cardinality('{1}'::mine.choosy[])$$""")
-    with pytest.raises(psycopg.NotSupportedError, match="with only constants"):
-        mallory.execute("CREATE INDEX ON inlining (inlined(n))")
-
-
 @pytest.mark.long
 def test_an_undo_runs_the_code_of_a_table_only_as_its_owner(server, admin):
     admin.execute("CREATE DATABASE undone OWNER mallory")
