@@ -15,7 +15,7 @@ from nodes.sql.gather.constraints import is_deferred
 from nodes.sql.gather.nested import Lookup, is_read_whole
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, IndexedTable, Scan, TriggerEvent
+from nodes.sql.plans.gathered import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
 from nodes.sql.schema import SequenceState
 
 
@@ -142,27 +142,18 @@ class CodeResult(msgspec.Struct, array_like=True):
 
 
 def additions_of(plan: GatherPlan, original: GatherPlan) -> GatherPlan:
-    """Returns a plan without a text that has only what runs have added to the statement's `original` plan."""
-    return _with_findings(GatherPlan("", []), plan.tables[len(original.tables) :], plan)
+    """Returns the plan that runs have extended, without the large parts that the statement's `original` plan has."""
+    return replace(plan, sql="", parameters=[], own_scan=None, tables=plan.tables[len(original.tables) :])
 
 
 def with_additions(original: GatherPlan, additions: GatherPlan) -> GatherPlan:
     """Undoes `additions_of`."""
-    return _with_findings(original, original.tables + additions.tables, additions)
-
-
-def _with_findings(plan: GatherPlan, tables: list[IndexedTable], extended: GatherPlan) -> GatherPlan:
     return replace(
-        plan,
-        tables=tables,
-        scans=extended.scans,
-        rounds=extended.rounds,
-        written=extended.written,
-        references=extended.references,
-        shown_keys=extended.shown_keys,
-        sequences=extended.sequences,
-        sets_sequences=extended.sets_sequences,
-        volatile_reads=extended.volatile_reads,
+        additions,
+        sql=original.sql,
+        parameters=original.parameters,
+        own_scan=original.own_scan,
+        tables=original.tables + additions.tables,
     )
 
 
