@@ -23,6 +23,7 @@ from nodes.sql.values.text_format import is_small_number
 from txstore.protocol.lexer import IN_LIST_START, MAX_REMEMBERED, PLAIN_STRING, split_literals
 
 MAX_ELEMENTS = 1_000  # a longer array or IN list gets another template, which takes no lock for each value in advance
+MAX_ARRAY_ON_LOOP = 10_000  # in characters; a worker binds a longer one anyway, so the event loop does not look into it
 MAX_JSON_CONTAINERS = 5_000
 STRING = "string"
 INTEGER_LIST = "integer list"
@@ -226,12 +227,14 @@ def as_parameter(type: str, value: str) -> str:
 
 def _is_plain_array(element: str, value: str) -> bool:
     """Does `has_plain_form` for an array. May raise BudgetExceeded, because a text may have many or long ones."""
-    LOOP_BUDGET.check((value,) if value.count(",") >= MAX_ELEMENTS else ())
-    if element == schema.BIGINT and _INTEGERS.fullmatch(value):
+    LOOP_BUDGET.check((value,), 0 if value.count(",") >= MAX_ELEMENTS else MAX_ARRAY_ON_LOOP)
+    if element in types.INTEGERS and _INTEGERS.fullmatch(value):
         return True
     if not arrays.is_plain(value):
         return False
-    values = [item for item in arrays.parse(value, str) if item is not None]
+    if element in types.TEXTS:
+        return True
+    values = {item for item in arrays.elements(value) if item is not None}
     # `has_plain_form` refuses a lone BOOLEAN, because PostgreSQL simplifies a comparison with that literal.
     if element == schema.BOOLEAN:
         return {"t", "f"}.issuperset(values)

@@ -10,6 +10,7 @@ import pytest
 from nodes.pgwire import commands
 from nodes.sql import literals
 from nodes.sql.binding import Binder
+from nodes.sql.values import arrays
 from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import SCHEMA
 from tests.sim.sql_sessions import SimServer, SimSession
@@ -22,7 +23,7 @@ WHOLE_TABLE = "SELECT count(*) FROM orders WHERE total = {}"  # takes the genera
 
 @pytest.fixture(scope="module")
 def session() -> Iterator[SimSession]:
-    with lockstep(*SCHEMA, roles_sql(), "GRANT SELECT ON customers, orders TO app") as cluster:
+    with lockstep(*SCHEMA, roles_sql(), "GRANT SELECT, INSERT ON customers, orders TO app") as cluster:
         yield SimServer(cluster).connect()
 
 
@@ -69,3 +70,17 @@ def test_the_first_statement_of_a_transaction_is_bound_once(session: SimSession)
     with patch.object(Binder, "bind", autospec=True, side_effect=Binder.bind) as bound:
         run(-3)
     assert bound.call_count == 1
+
+
+def test_only_a_worker_reads_the_long_arrays_of_a_bulk_insert(session: SimSession) -> None:
+    def insert(batch: int) -> None:
+        emails = ",".join([f"number-{number}-of-batch-{batch}@example.com" for number in range(400)])
+        array = f"('{{{emails}}}')::text[]"
+        sql = f"INSERT INTO customers (email, name) SELECT * FROM UNNEST({array}, {array})"
+        assert session.run("BEGIN", sql, "ROLLBACK") == ["BEGIN", "INSERT 0 400", "ROLLBACK"]
+
+    insert(1)
+    insert(2)
+    with patch.object(arrays, "elements", wraps=arrays.elements) as read:
+        insert(3)
+    assert read.call_count == 4, "it checks each literal, and binds it"

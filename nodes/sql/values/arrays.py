@@ -12,6 +12,16 @@ _ELEMENT = r'(?:"(?:[^"\\]|\\.)*+"|NULL(?=[,}])|(?!(?i:null)[,}])[^\s{},"\\]++)'
 _PLAIN_ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?>,{_ELEMENT})*+)?\}}", re.S)
 
 
+def elements(text: str) -> list[str | None]:
+    """Returns the texts of an array that `is_plain`. It is several times as fast as `parse`."""
+    if '"' not in text:
+        tokens = text[1:-1].split(",") if text != "{}" else []
+        return [None if token == "NULL" else token for token in tokens]
+    tokens = _TOKEN.findall(text, 1, len(text) - 1)
+    items = [None if token == "NULL" else token[1:-1] if token[0] == '"' else token for token in tokens]
+    return [item and _ESCAPED.sub(r"\1", item) for item in items] if "\\" in text else items
+
+
 def is_plain(text: str) -> bool:
     """Returns whether this is an array with one dimension, in the form that `parse` reads."""
     return _PLAIN_ARRAY.fullmatch(text) is not None

@@ -88,9 +88,15 @@ def _read_array(element: str, times: TimeSettings, text: str) -> Value:
     Any other stays a text, which PostgreSQL reads.
     """
     is_known = element in types.NATIVE.values() or element in types.NORMALIZED_ARRAYS.values()
-    if is_known and arrays.is_plain(text):
-        with suppress(BadRequest):
-            return arrays.parse(text, reader(element, times))
+    if not is_known or not arrays.is_plain(text):
+        return text
+    items = arrays.elements(text)
+    if element in types.TEXTS:  # the caller has checked the characters of the whole array
+        return items
+    read = reader(element, times)
+    with suppress(BadRequest):
+        values = {item: read(item) for item in dict.fromkeys(items)}  # an INSERT often repeats its values
+        return [values[item] for item in items]
     return text
 
 
@@ -118,10 +124,10 @@ def reader(type: str, times: TimeSettings) -> Converter:
     if type in types.DATETIMES:
         read = partial(_read_datetime, type, times)
 
-    takes_nine_digits = type in (schema.INT, schema.BIGINT)
+    safe_digits = {schema.SMALLINT: 4, schema.INT: 9, schema.BIGINT: 9}.get(type, 0)  # such a number always fits
 
     def convert(value: Value) -> Value:
-        if takes_nine_digits and isinstance(value, str) and is_small_number(value):
+        if isinstance(value, str) and len(value) <= safe_digits and is_small_number(value):
             return int(value)
         if value is not None and not isinstance(value, str):
             raise BadRequest("the parameters of this statement must be texts", sqlstate="22P02")

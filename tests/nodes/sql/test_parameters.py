@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import product
+
 import pytest
 
-from txstore.protocol.requests import Request, Statement
+from nodes.sql.values import arrays
+from nodes.sql.values.text_format import reader
+from txstore.protocol.requests import DEFAULT_TIMES, Request, Statement
 
 
 @pytest.mark.parametrize(
@@ -81,3 +85,18 @@ def test_only_json_requests_may_pass_bytes_as_text(store, sql, params):
     assert "takes bytes, not a text" in store.query(sql, params).message
     assert store.client.submit(Request([Statement(sql, params, from_json=True)])).results[0].rows == [[b"pet"]]
     assert store.execute(sql, [b"pet"] if isinstance(params, list) else {"y": b"pet"}).rows == [[b"pet"]]
+
+
+def test_a_plain_array_has_the_same_elements_for_both_parsers():
+    items = ["NULL", '"NULL"', "a", "NULLS", '""', '"a,b"', '"{ }"', r'"\""', r'"\\"', r'"\\\","']
+    for count in range(4):
+        for chosen in product(items, repeat=count):
+            text = "{" + ",".join(chosen) + "}"
+            assert arrays.is_plain(text)
+            assert arrays.elements(text) == arrays.parse(text, str)
+
+
+def test_an_array_with_an_invalid_element_is_left_to_postgresql():
+    read = reader("SMALLINT[]", DEFAULT_TIMES)
+    assert read("{9999,NULL,32767,-1,9999}") == [9999, None, 32767, -1, 9999]
+    assert read("{1,32768}") == "{1,32768}"
