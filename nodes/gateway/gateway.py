@@ -64,20 +64,21 @@ from txstore.errors import (
     BadRequest,
     StoreError,
     TooLarge,
-    TooManyRequests,
     TransactionAborted,
     Unavailable,
     internal_error,
 )
 from txstore.protocol import ids
-from txstore.protocol.applications import limit_of
 from txstore.protocol.requests import MAX_TIMEOUT_MS, Reply, Request, Statement, TxnState
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_STATEMENTS = 1_000  # in one request
 MAX_TEXT = 1_000_000  # the characters in a request of several statements; equal texts count once
-MAX_IN_FLIGHT = 4_096  # attempts, reads and other waits of all users together
-MAX_IN_FLIGHT_PER_USER = 256  # user 0, a program that holds the cluster secret, has no limit of its own
+# These limit the one-shot requests that come as messages, which clients repeat until their deadlines. An SQL session or
+# an open transaction makes one call at a time, and is never refused.
+MAX_IN_FLIGHT = 4_096
+MAX_IN_FLIGHT_PER_USER = 3_072  # user 0, a program that holds the cluster secret, has no limit of its own
+MAX_LARGE_WRITES = 256
 
 
 class Gateway(Services):
@@ -92,7 +93,7 @@ class Gateway(Services):
         # These are the requests whose clients still wait, each with the callback for its answer.
         self.requests: dict[OneShotRequest, Callable[[Reply | StoreError], None]] = {}
         self._deadlines = Deadlines(host)
-        self._in_flight: Counter[int] = Counter()  # the number of `requests` by user
+        self._in_flight: Counter[int] = Counter()  # the number of remote clients' `requests`, by user
         self._request_count = 0
         self.attempts = attempts = AttemptRegistry(host, catalog, self._deadlines)
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
@@ -102,7 +103,7 @@ class Gateway(Services):
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host, catalog)
         self.execution_profiles = {}
-        self.large_writes = deque(maxlen=MAX_IN_FLIGHT_PER_USER)
+        self.large_writes = deque(maxlen=MAX_LARGE_WRITES)
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.table_statistics = StatisticsCache(host, catalog, self.reads, self.rpc, self.statements)
@@ -172,20 +173,16 @@ class Gateway(Services):
         on_end: Callable[[Reply | StoreError], None],
     ) -> None:
         """Starts the coroutine that runs a request, and calls `on_end` once, unless the request is abandoned."""
-        self._in_flight[one_shot.user] += 1
+        self._in_flight[one_shot.user] += not one_shot.is_local
         self.requests[one_shot] = on_end
         one_shot.task = Task(running, partial(self._respond, one_shot))
 
     def admit(self, statements: list[Statement], timeout_ms: int, user: int | None = None) -> None:
-        """Raises a StoreError if a call is malformed or too large, or the user or the node is at its limit.
+        """Raises a StoreError if a call is malformed or too large.
 
-        With a `user`, it is a request that has been started, and so is already counted among that user's.
+        With a `user`, it is a remote client's request that has been started, and so is already counted. That is also
+        refused if the user or the node is at its limit.
         """
-        if user and self._in_flight[user] > limit_of(user, MAX_IN_FLIGHT_PER_USER):
-            message = (
-                f"has {self._in_flight[user] - 1} requests of this user under way, which is the limit; nothing happened"
-            )
-            raise TooManyRequests(f"n{self.host.node} {message}")
         if not statements:
             raise BadRequest("a request needs at least one statement", sqlstate="42601")
         if len(statements) > MAX_STATEMENTS:
@@ -195,11 +192,15 @@ class Gateway(Services):
             raise TooLarge(message)
         if not 1 <= timeout_ms <= MAX_TIMEOUT_MS:
             raise BadRequest(f"timeout_ms must lie between 1 and {MAX_TIMEOUT_MS}")
-        if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_IN_FLIGHT:
-            if user == 0 and SYSTEM_PREFIX in statements[0].sql:
-                # An operator must still reach the system tables, to revoke the credential that causes the load.
-                return
+        # An operator must still reach the system tables, to revoke the credential that causes the load.
+        if user is None or (user == 0 and SYSTEM_PREFIX in statements[0].sql):
+            return
+        if self._in_flight.total() > MAX_IN_FLIGHT or (user and self._in_flight[user] > MAX_IN_FLIGHT_PER_USER):
             raise Unavailable(f"n{self.host.node} has too many requests under way; nothing happened")
+
+    def backlog_of(self, user: int) -> int:
+        """Returns how many reads and workers' tasks the user has under way, apart from reads that wait for a lock."""
+        return self.reads.count_working(user) + self.host.count_tasks(user)
 
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         """Counts a finished request, and answers its client if that still waits."""
@@ -219,13 +220,13 @@ class Gateway(Services):
                 error = result if isinstance(result, StoreError) else None
                 self.statistics.record_end(bound_statements[0], one_shot.user, error)
         if (on_end := self.requests.pop(one_shot, None)) is not None:
-            self._in_flight[one_shot.user] -= 1
+            self._in_flight[one_shot.user] -= not one_shot.is_local
             on_end(result)
 
     def abandon(self, one_shot: OneShotRequest, error: StoreError | None = None) -> None:
         """Stops a request whose answer nobody wants any more: because of an `error`, or else as its client has gone."""
         if self.requests.pop(one_shot, None) is not None:
-            self._in_flight[one_shot.user] -= 1
+            self._in_flight[one_shot.user] -= not one_shot.is_local
             one_shot.cancel(error or TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"), is_awaited=False)
 
     def interrupt(self, one_shot: OneShotRequest, error: StoreError) -> None:

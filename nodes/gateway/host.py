@@ -112,6 +112,9 @@ class GatewayHost(Protocol):
         `deadline` is a tick. Returns the function that cancels the work.
         """
 
+    def count_tasks(self, user: int) -> int:
+        """Returns how many of the user's calls of `work` have neither ended nor been cancelled."""
+
     def timestamp(self, callback: Callable[[int], None], witnesses: Witnesses | None = None) -> None:
         """Calls `callback` with a timestamp that the oracle issues after this call. The oracle also asks the
         `witnesses` for read indexes.

@@ -80,7 +80,7 @@ from nodes.replicas.router import Router
 from nodes.replicas.slow_disk import SlowDiskDetector
 from nodes.sql.fragments import Fragment
 from nodes.sql.shard_map import ShardMap
-from txstore.errors import DiskFull, ErrorInfo, ReplicaStopped, Unavailable
+from txstore.errors import DiskFull, ErrorInfo, ReplicaStopped, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.ids import node_name
 
@@ -157,6 +157,7 @@ class Driver:
         """Creates the queues that collect the work of a turn."""
         self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order; they add themselves
         self.outbox = Outbox(self.node, self.journal, self.network, self.wake)
+        self._task_users: dict[object, int] = {}  # the user of each of the gateway's tasks for the workers
         self._is_turn_due = False
         self._turn_due_ms = 0  # the monotonic time at which the turn became due
         self._is_output_held = False  # the last turn has left its messages and records to the next
@@ -337,7 +338,22 @@ class Driver:
             message = f"n{self.node} cannot work on this now ({SYSTEM_SHARD}: {reason}); nothing happened"
             self.env.call_soon(lambda: callback(None, Unavailable(message)))
             return lambda: None
-        return system.work(work, user, max(1, deadline - self.now) * TICK_MS, callback)
+        task = object()
+
+        def on_end(result: Any, error: StoreError | None) -> None:
+            self._task_users.pop(task, None)
+            callback(result, error)
+
+        def cancel() -> None:
+            self._task_users.pop(task, None)
+            stop()
+
+        self._task_users[task] = user
+        stop = system.work(work, user, max(1, deadline - self.now) * TICK_MS, on_end)
+        return cancel
+
+    def count_tasks(self, user: int) -> int:
+        return list(self._task_users.values()).count(user)
 
     # -- events
 

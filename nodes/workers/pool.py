@@ -61,8 +61,7 @@ from nodes.workers.tasks import (
     replies,
     task_frame,
 )
-from txstore.errors import StoreError, TooManyRequests, Unavailable
-from txstore.protocol.applications import limit_of
+from txstore.errors import StoreError, Unavailable
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, FrameError
 
 MAX_WORKERS = 16  # per node; they share the CPU time that the node itself leaves
@@ -73,7 +72,6 @@ SCHED_IDLE_THRESHOLD = 5  # this many busy background workers would delay the no
 CONTENTION_USERS = 3  # the pool is contended if this many users have tasks
 MAX_PER_FLOW = 2  # running tasks that are not slow
 MAX_SLOW_PER_FLOW = 3
-MAX_WAITING = 64  # queued tasks per flow; user 0, a program with the cluster secret, has no limit
 RETRY_DELAY_S = 0.1  # the pause after a worker failed to start
 IDLE_TIMEOUT_S = 30.0  # workers that are idle for this long exit, except the last one outside the background
 SCHED_IDLE_TIMEOUT_S = 0.5  # a SCHED_IDLE worker exits sooner, because it would be needlessly slow after the peak
@@ -334,16 +332,10 @@ class WorkerPool:
         """Queues a user's task, and returns the function that cancels it.
 
         It ends with `callback(result, None)`, where the result has the `result_type`, or with `callback(None, error)`.
-        It fails if it has not ended within `seconds`, or if the user has too many waiting.
+        It fails if it has not ended within `seconds`. The queue has no limit, because the gateways admit the work.
         """
         pending = PendingTask(task, result_type, user, self._loop.time() + seconds, callback)
-        waiting = self._waiting.setdefault(QueueKey(pending.flow, False), deque())
-        limit = limit_of(user, MAX_WAITING)
-        if user and len(waiting) + len(self._waiting.get(QueueKey(pending.flow, True), ())) >= limit:
-            message = f"this user already has the maximum of {limit} long statements waiting; nothing happened"
-            self._loop.call_soon(pending.end, None, TooManyRequests(message))
-            return pending.cancel
-        waiting.append(pending)
+        self._waiting.setdefault(QueueKey(pending.flow, False), deque()).append(pending)
         self._wake_by(pending.deadline)
         self._loop.call_soon(self._dispatch)  # by then it knows all tasks of this turn, and so sees a contention
         return lambda: self._cancel(pending)

@@ -39,12 +39,6 @@ def user_of(name: str) -> int:
     return USERS[int.from_bytes(hashlib.sha256(name.encode()).digest()) % len(USERS)]
 
 
-def limit_of(user: int, limit: int) -> int:
-    """Returns this user's value of a per-user `limit`. An application serves many people, so it gets ten times
-    as much."""
-    return 10 * limit if user in USERS else limit
-
-
 def sql_user_right(user: int) -> str:
     """Returns the right to add decisions to the transactions of this user of the SQL server."""
     return f"sql-user-{user}"

@@ -53,6 +53,7 @@ class EffectKind(StrEnum):
     TRY_LOCK = "try"
     # It stops in the same way at a statistics view, and names a `RowSet` (docs/architecture/sql.md#statistics-views).
     NEEDS_ROWS = "needs rows"
+    SLEEP = "sleep"  # has the seconds of all calls of pg_sleep so far; the gateway waits, and no session gets this
 
 
 class AdvisoryMode(StrEnum):

@@ -105,6 +105,8 @@ class LeaderRead:
         txn: bytes = b"",
     ) -> None:
         self.is_done = False
+        self.is_blocked = False  # it has had to wait at a shard, for a transaction in flight
+        self.user = user
         self._local = local
         self._txn = txn
         self._mode = mode if as_of is None else ReadMode.SNAPSHOT
@@ -118,7 +120,6 @@ class LeaderRead:
         self._as_of = as_of
         self._ts = 0  # the timestamp to read at
         self._try_followers = try_followers
-        self._user = user
         self._is_at_followers = False
 
     @property
@@ -163,9 +164,11 @@ class LeaderRead:
             part.sent_to = 0  # the next tick resends it
         elif message.cause == RefusalCause.BUSY:
             # The leader could not serve the latest rows at once, so the read is repeated at a fresh timestamp.
-            if self._is_latest:  # otherwise this is a duplicate
+            if self._is_latest:
                 self._is_latest = False
                 self._host.timestamp(self._on_timestamp)
+            else:  # a read with a timestamp goes on waiting there
+                self.is_blocked = True
         elif message.cause in (RefusalCause.STALE, RefusalCause.RETIRED):
             self._end(None, message.version)
         elif message.cause == RefusalCause.FAILED and message.error is not None:
@@ -258,7 +261,7 @@ class LeaderRead:
     def _send(self, shard: str) -> None:
         part = self._parts[shard]
         left_ms = max(1, self._deadline - self._host.now) * TICK_MS
-        message = SnapshotRead(self._request_id, self._host.node, self._ts, part.fragments, left_ms, 0, self._user)
+        message = SnapshotRead(self._request_id, self._host.node, self._ts, part.fragments, left_ms, 0, self.user)
         message.epoch = self._host.epoch_of(shard)
         message.txn = self._txn
         part.sent_to = self._host.to_leader(shard, message)
@@ -358,6 +361,13 @@ class ReadRouter:
         if error is not None:
             raise error
         return ts, rows
+
+    def count_working(self, user: int) -> int:
+        """Returns the number of the user's reads that are under way, and not blocked."""
+        reads = self.running.values()
+        return len(
+            [read for read in reads if isinstance(read, LeaderRead) and read.user == user and not read.is_blocked]
+        )
 
     def read_at_once(self, parts: Parts, ts: int) -> Rows:
         """Returns the rows of those shards whose local replicas can serve `ts` now."""

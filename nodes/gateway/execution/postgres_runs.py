@@ -6,18 +6,22 @@ All runs of one evaluation get the same random values and the same values of seq
 from __future__ import annotations
 
 from hashlib import blake2b
+from math import ceil
 from typing import NamedTuple
 
 import msgspec
 
+from nodes.core.limits import STATEMENT_TIMEOUT
+from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.execution.row_set import GatheredRows
 from nodes.gateway.execution.state import Execution
+from nodes.gateway.tasks import Future
 from nodes.postgres.client.temp_files import directory_of
 from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
 from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.interruptions import stopped_statement
 from txstore.errors import StoreError
-from txstore.protocol.effects import EFFECTS, Effect
+from txstore.protocol.effects import EFFECTS, Effect, EffectKind
 
 
 class Part(NamedTuple):
@@ -104,9 +108,26 @@ class PostgresRuns:
         execution = self._execution
         await execution.marks.lock(execution.plan, execution.context, outcome, self._rows.in_memory)
 
+    async def _sleep(self, seconds: float) -> None:
+        """Waits in place of pg_sleep, which would occupy a worker. Raises a StoreError at the deadline."""
+        host = self._execution.gateway.host
+        left_ms = max(0, self._execution.reads.deadline - host.now) * TICK_MS
+        wanted_ms = ceil(seconds * 1000)
+        woken: Future[None] = Future()
+        woken.cancellers.append(host.env.call_later(min(wanted_ms, left_ms), woken.resolve))
+        await woken
+        if wanted_ms > left_ms:
+            raise StoreError.of(STATEMENT_TIMEOUT)
+
     async def conclude(self, outcome: GatherResult) -> None:
-        """Takes the run that counts: notes its effects, stores what setval has done, and raises its error."""
+        """Takes the run that counts: sleeps for it, notes its effects, stores what setval has done, and raises its
+        error.
+        """
         execution = self._execution
+        if sleeps := [float(effect.value or 0) for effect in outcome.effects if effect.kind == EffectKind.SLEEP]:
+            outcome.effects = [effect for effect in outcome.effects if effect.kind != EffectKind.SLEEP]
+            if stopped_statement(outcome.error) is None:  # otherwise the next run has these calls again
+                await self._sleep(max(sleeps))
         ranges = await execution.sequence_ranges()
         execution.ranges = None
         execution.bound.outcome.effects = effects = self._part.effects + outcome.effects

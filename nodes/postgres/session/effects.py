@@ -38,7 +38,7 @@ FUNCTIONS = re.compile(
     r"pg_((total_)?relation|table|indexes|database|tablespace)_size|txstore_figures|"
     r"pg_stat_get_(live_tuples|numscans|tuples_(returned|inserted|updated|deleted))|"
     r"pg_notify|txstore_(listen|reset_all)|(txstore_)?set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+"
-    r"|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
+    r"|pg_sleep\w*|pg_(cancel|terminate)_backend|pg_stat_statements[.]\w+|txstore_ask_session"
     r"|pg_stat_get_db_stat_reset_time|pg_stat_get_activity|pg_lock_status|pg_blocking_pids|txstore_cluster_rows"
 )
 
@@ -50,6 +50,7 @@ _SETTINGS = re.compile(
     f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
+_SECONDS = re.compile(r"[0-9]{1,10}\.[0-9]{6}")
 _RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
 _STOPS = (EffectKind.WAIT_FOR_LOCK, EffectKind.TRY_LOCK, EffectKind.NEEDS_ROWS)
 # A user's code can forge a report, so an unknown kind must be ignored, and must not fail the decoding.
@@ -62,7 +63,7 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
     """Returns the statements that give the statistics views their rows (setup/63-statistics.sql).
 
     The rows are those that the session's role may see. A user's code and a materialized view may run as another role,
-    so such a statement gets none.
+    so such a statement gets none. The others also leave the waits of pg_sleep to the gateway (setup/61-clock.sql).
     """
     if not plan.has_effects or plan.runs_code or plan.context.refilled:
         return []
@@ -70,7 +71,7 @@ def cluster_rows_sql(plan: GatherPlan, sets: dict[str, str] | None) -> list[str]
     for name in (RowSet.SIZES, RowSet.TABLES):
         for number, part in _parts_of((sets or {}).get(name, "{}")).items():
             settings.append(f"SET LOCAL txstore.part_{name}_{number} = {quote_literal(part)}")
-    return ["SET LOCAL txstore.may_read_rows = on", *settings]
+    return ["SET LOCAL txstore.may_read_rows = on", "SET LOCAL txstore.slept_s = 0", *settings]
 
 
 def _parts_of(figures: str) -> dict[int, str]:
@@ -175,14 +176,14 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
 
 
 def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupported | None]:
-    """Returns the calls on advisory locks before a statement's error. If it has only stopped for a lock or for
-    rows, the second result is the error that says so, and otherwise None.
+    """Returns the calls on advisory locks, and the sleep, before a statement's error. If it has only stopped for a lock
+    or for rows, the second result is the error that says so, and otherwise None.
     """
     lock_calls = list[Effect]()
     for _, effect in _reports(connection):
         if effect.kind in _STOPS:
             return list(dict.fromkeys(lock_calls))[:MAX_LOCK_CALLS], StoppedStatement(effect).as_error()
-        if effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK):
+        if effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK, EffectKind.SLEEP):
             lock_calls.append(effect)
     return effects.compacted(lock_calls)[:MAX_LOCK_CALLS], None
 
@@ -228,6 +229,8 @@ def _is_valid(effect: Effect) -> bool:
     """Returns whether a reported effect is well-formed and allowed."""
     if effect.kind == EffectKind.NEEDS_ROWS:
         return effect.name in list(RowSet)
+    if effect.kind == EffectKind.SLEEP:
+        return _SECONDS.fullmatch(effect.value or "") is not None
     if effect.kind == EffectKind.RESET_TOTALS:
         return _RESET.fullmatch(effect.name) is not None
     if effect.kind in (EffectKind.CANCEL, EffectKind.TERMINATE):

@@ -131,7 +131,7 @@ CREATE FUNCTION pg_catalog.txstore_all_settings(callers_path text) RETURNS SETOF
             WHEN (s).context NOT IN ('user', 'superuser') THEN value
             WHEN (s).name = 'synchronous_commit' THEN 'on'
             WHEN (s).name = 'search_path' THEN '"$user", public'
-            WHEN (s).name = 'statement_timeout' THEN '1min'
+            WHEN (s).name = 'statement_timeout' THEN '0'
             ELSE (s).reset_val END) AS after_reset,
         json_populate_record(s, (
             SELECT json_object_agg(field, CASE

@@ -11,7 +11,7 @@ DO $$ DECLARE routine regprocedure; BEGIN
         'refuse', 'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
         'write_out_built_in', 'keyed_hash', 'random_block', 'random_bytes', 'repeatable_sample', 'repeatable_uuid', 'is_soft_error',
         'read_date', 'read_time', 'read_timetz', 'read_timestamp', 'read_timestamptz', 'cluster_rows', 'read_clock', 'uuidv1',
-        'figures',
+        'figures', 'clock_time',
         'ask_session',
         -- These procedures end a client's role, and refuse to run within code.
         'become', 'lend_role',

@@ -144,6 +144,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     # These run as the superuser, so they must never get an object of a user.
     assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
         "pg_notify",
+        "pg_sleep",
         "txstore_ask_session",
         "txstore_checkpoint",
         "txstore_cluster_rows",
@@ -158,7 +159,7 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "txstore_set_config",
         "txstore_switch_in_code",
     }
-    assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8, regrole}'") == set()
+    assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8, float8, regrole}'") == set()
     is_ours_and_text = "oid >= 12000 AND pronamespace = 11 AND probin IS NULL AND prosqlbody IS NULL AND prokind <> 'a'"
     assert public(f"{is_ours_and_text} AND concat(proconfig) !~ 'search_path=pg_catalog'") == {
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",

@@ -104,11 +104,23 @@ def test_cancelled_tasks_leave_their_places_in_the_queue() -> None:
             return workers.submit(TASK, msgspec.Raw, 1, TIMEOUT_S, lambda value, error: None)
 
         submit()  # no worker gets ready, so this task stays at the head of the queue
-        for _ in range(pool.MAX_WAITING):
+        for _ in range(10):
             cancel = submit()
             cancel()
         submit()
         assert workers.count_waiting() == 2
+
+    asyncio.run(scenario())
+
+
+def test_a_users_tasks_wait_however_many_there_are() -> None:
+    async def scenario() -> None:
+        workers = WorkerPool(FakeForkServer(), asyncio.get_running_loop())  # type: ignore[arg-type]
+        ended: list[StoreError | None] = []
+        for _ in range(1_000):
+            workers.submit(TASK, msgspec.Raw, 1, TIMEOUT_S, lambda value, error: ended.append(error))
+        await asyncio.sleep(0)
+        assert (workers.count_waiting(), ended) == (1_000, [])
 
     asyncio.run(scenario())
 

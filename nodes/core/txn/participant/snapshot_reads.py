@@ -51,6 +51,10 @@ NO_TIMESTAMP = 1 << 63  # exceeds every timestamp, so the read waits for all con
 CATALOG_WAIT_TICKS = 200  # a request for the catalog version is dropped after waiting this long
 MAX_REPORTED_LOCKS = 256  # with more locks in flight, reading at the leader is cheaper than sending them
 
+# After this long, a blocked read's gateway admits another statement in its place (sessions/base/admission.py).
+BLOCKED_TICKS = 4
+BLOCKED_AGAIN_TICKS = 20  # in case that message was lost
+
 
 class WaitingRead:
     """Holds a read that waits for its confirmation, and for the transactions in `blockers`.
@@ -58,7 +62,7 @@ class WaitingRead:
     It ends with `run()`, or with `refuse(cause)` at the tick `deadline` or when the leadership ends.
     """
 
-    __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers", "txn")
+    __slots__ = ("confirmed", "deadline", "refuse", "run", "blockers", "txn", "report_at")
 
     def __init__(
         self,
@@ -74,6 +78,7 @@ class WaitingRead:
         self.refuse = refuse
         self.confirmed = False
         self.txn = txn  # see SnapshotRead
+        self.report_at = 0  # the tick at which its gateway is told that it is blocked, or 0 for never
 
 
 class LeaderReads:
@@ -213,6 +218,7 @@ class LeaderReads:
         if key in self.waiting:
             return
         self.waiting[key] = read
+        read.report_at = self.host.now + BLOCKED_TICKS if ts else 0
         if read.blockers:
             self.participant.end_batcher.propose()
 
@@ -249,6 +255,10 @@ class LeaderReads:
     def tick(self) -> None:
         for key in [key for key, read in self.waiting.items() if read.deadline <= self.host.now]:
             self.waiting.pop(key).refuse(RefusalCause.TIMED_OUT)
+        for read in self.waiting.values():
+            if read.blockers and 0 < read.report_at <= self.host.now:
+                read.report_at = self.host.now + BLOCKED_AGAIN_TICKS
+                read.refuse(RefusalCause.BUSY)  # with a timestamp, this does not end the read
 
     def step_down(self) -> None:
         waiting = self.waiting

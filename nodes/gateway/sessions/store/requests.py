@@ -79,7 +79,7 @@ class Requester:
         pauses: RetryPauses | None = None
         while True:
             try:
-                self.gateway.admit(one_shot.statements, one_shot.timeout_ms, self.user)
+                self.gateway.admit(one_shot.statements, one_shot.timeout_ms)
                 if (page := one_shot.spooled_page()) is not None:
                     return await one_shot.fetch_spooled(page)
                 if snapshot.as_of is not None:

@@ -190,6 +190,16 @@ def test_a_read_waits_no_longer_than_its_deadline() -> None:
     assert results(shard) == []
 
 
+def test_a_blocked_read_tells_its_gateway_and_goes_on_waiting() -> None:
+    shard = prepared()
+    send_read(shard, 100, timeout_ms=5_000)
+    shard.host.answer_confirm()
+    shard.advance(10)
+    assert [refused.cause for refused in shard.host.take_sent(SnapshotRefused)] == [RefusalCause.BUSY]
+    end(shard, True, 80)
+    assert results(shard) != []
+
+
 def test_a_plan_for_another_version_of_a_table_is_stale() -> None:
     shard = ShardReplica()
     assert read(shard, 100, select(1, version=9)) == []
