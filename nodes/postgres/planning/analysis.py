@@ -57,7 +57,7 @@ from nodes.sql.access import write_refusal
 from nodes.sql.catalog import Catalog
 from nodes.sql.database_prefixes import without_database
 from nodes.sql.gather.planner import GatherPlanner, certain_draws, finds_all_rows_by_filter, uses_index, without_ddl
-from nodes.sql.gather.scans import scan_by_keys, scan_of_write
+from nodes.sql.gather.scans import scans_of_write
 from nodes.sql.gather.token_conditions import needs_search
 from nodes.sql.index_advice import wanted_indexes
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
@@ -434,8 +434,9 @@ def _plan_code(database: EmbeddedDatabase, plan: QueryPlan, sql: str, query: Nod
     gathered = replace(planner.plan, sequences=draws, filters_by_calls=filters_by_calls(database, query))
     if len(targets) == 1 and targets[0].kind == EntryKind.TABLE and not is_explained:
         scope = Scope(database.names, targets[0], len(plan.parameters))
-        gathered = replace(gathered, own_scan=scan_by_keys(query, targets[0], gathered.written[0], scope))
-        if (search := scan_of_write(query, gathered.written[0], scope)) is not None:
+        search, own_scan = scans_of_write(query, targets[0], gathered.written[0], scope)
+        gathered = replace(gathered, own_scan=own_scan)
+        if search is not None:
             searches = GatherPlan(sql, [], gathered.tables, [search], [[0]])
             plan = replace(plan, wanted_indexes=wanted_indexes(searches, query))
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}

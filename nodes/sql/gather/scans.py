@@ -707,47 +707,38 @@ def _bind_params(
     return {id: origin for id, origin in {**params, **added}.items() if origin is not None}
 
 
-def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions.Scope) -> Scan | None:
-    """Returns the scan of an UPDATE or a DELETE whose whole WHERE only names primary keys, or else None. It becomes
-    `GatherPlan.own_scan`.
+def scans_of_write(
+    query: Node, table: TableDef, position: int, scope: expressions.Scope
+) -> tuple[Scan | None, Scan | None]:
+    """Returns the search of an UPDATE or a DELETE of a single table, or None unless it understands the whole WHERE.
+    If that only names primary keys, it also returns their scan, which becomes `GatherPlan.own_scan`.
 
     It works from the typed tree `query`, because PostgreSQL's planner might call a user's function. `position` is that
     of the table in `GatherPlan.tables`.
     """
     kind = KINDS.get(query["commandType"])
-    if kind not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1 or query["cteList"]:
-        return None
-    scan = Scan(position, writes=True, row_mode=LockMode.NX if kind == PlanKind.UPDATE else LockMode.NONE)
+    if kind not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1:
+        return None, None
+    search = Scan(position, writes=True)
+    keys: list[EqualityFilter] = []
     try:
         parts = expressions.conjuncts(query["jointree"]["quals"])
         for part in parts:
-            scope.translate(part)  # only then does its `=` mean the same on the shards, whatever its collation
-        equalities = [scope.equality(part) for part in parts]
-        for operand, values in filter(None, equalities):
-            if values and all(
-                value.is_source and types.family(value.type) == types.family(operand.type) for value in values
-            ):
-                scan.equal.append(equality_filter(operand, values))
+            search = _with_filter(search, scope, part)
+            if (equality := scope.equality(part)) is not None and _has_plain_values(*equality):
+                keys.append(equality_filter(*equality))
     except expressions.Untranslatable:
-        return None
-    names_keys = sorted([equal.column for equal in scan.equal]) == sorted(table.primary_key)
-    return scan if names_keys and len(scan.equal) == len(equalities) else None
+        return None, None
+    names_keys = len(keys) == len(parts) and sorted([equal.column for equal in keys]) == sorted(table.primary_key)
+    if not names_keys or query["cteList"]:
+        return search, None
+    return search, Scan(position, keys, writes=True, row_mode=LockMode.NX if kind == PlanKind.UPDATE else LockMode.NONE)
 
 
-def scan_of_write(query: Node, position: int, scope: expressions.Scope) -> Scan | None:
-    """Returns the search of an UPDATE or a DELETE of a single table, for the advice on indexes, or else None.
-
-    Like `scan_by_keys`, it works from the typed tree. It returns None unless it understands the whole WHERE.
-    """
-    if KINDS.get(query["commandType"]) not in (PlanKind.UPDATE, PlanKind.DELETE) or len(query["rtable"]) > 1:
-        return None
-    scan = Scan(position, writes=True)
-    try:
-        for part in expressions.conjuncts(query["jointree"]["quals"]):
-            scan = _with_filter(scan, scope, part)
-    except expressions.Untranslatable:
-        return None
-    return scan
+def _has_plain_values(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> bool:
+    """Returns whether an equality has only constants and parameters, which need no conversion."""
+    family = types.family(operand.type)
+    return bool(values) and all(value.is_source and types.family(value.type) == family for value in values)
 
 
 def renumbered(scan: Scan, new_number: Callable[[int], int]) -> Scan:
