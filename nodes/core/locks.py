@@ -10,6 +10,10 @@ A request gets all its locks at once, or waits and keeps its earlier ones. It wa
 which counts as a waiter until it comes back. Priorities are compared bytewise, and the lower one is the older
 (nodes/core/txn/priorities.py).
 
+A lock lasts until its transaction ends, with two exceptions. `roll_back` gives back all that was granted since a
+*checkpoint*, which each statement sets. And a *brief* lock ends with its statement (`release_brief`), unless that has
+also requested it as a lasting one.
+
 *Invariant*: no two transactions hold conflicting modes on a node.
 *Left out*: aborting a younger holder (a *wound*, txn/participant/execution.py), and finding cycles (txn/deadlocks.py).
 See docs/architecture/transactions.md#locks.
@@ -17,7 +21,7 @@ See docs/architecture/transactions.md#locks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -94,6 +98,9 @@ def _join(a: Mode, b: Mode) -> Mode:
 JOIN = tuple(tuple(_join(a, b) for b in Mode) for a in Mode)
 
 
+Modes = dict[Resource, Mode | None]  # None stands for no lock
+
+
 class Waiter:
     """Holds a transaction's request for the locks in `requested`, a list of (node, mode).
 
@@ -108,6 +115,10 @@ class Waiter:
         self.priority = priority + txn
         self.requested = requested
         self.skips_queue = False
+
+
+def _is_stronger(held: Mode | None, mode: Mode | None) -> bool:
+    return held is not None and held != mode and (mode is None or JOIN[held][mode] == held)
 
 
 class Reservation(NamedTuple):
@@ -132,17 +143,29 @@ class LockTable:
         self._waiters: dict[bytes, Waiter] = {}
         self._queues: dict[Resource, dict[bytes, Waiter]] = {}
         # These are the modes that the grants since a transaction's checkpoint have replaced (None: it had no lock).
-        self._checkpoints: dict[bytes, dict[Resource, Mode | None]] = {}
+        self._checkpoints: dict[bytes, Modes] = {}
+        # These are the same records, oldest first and up to the latest, each with the number of its statement.
+        self._undo_logs: dict[bytes, list[tuple[int, Modes]]] = {}
+        self._after_brief: dict[bytes, Modes] = {}  # the modes that remain when a transaction's brief locks end
         self.reservations: dict[bytes, Reservation] = {}  # by priority
 
     # -- acquiring and releasing
 
-    def request(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
-        """Grants all locks and returns True, or queues `txn` and returns False. `victims_of` then names the younger
-        holders in its way.
+    def request(
+        self,
+        txn: bytes,
+        priority: bytes,
+        requested: Iterable[tuple[Resource, Mode]],
+        brief: Sequence[tuple[Resource, Mode]] = (),
+    ) -> bool:
+        """Grants all locks, the lasting `requested` ones and the `brief` ones, and returns True. Or it queues `txn` and
+        returns False. `victims_of` then names the younger holders in its way.
         """
         assert txn not in self._waiters, "a transaction waits for one request at a time"
         waiter = Waiter(txn, priority, list(requested))
+        if brief or txn in self._after_brief:
+            self._note_durations(txn, waiter.requested, brief)
+            waiter.requested.extend(brief)
         if not self._is_blocked(waiter):
             self._grant(waiter)
             return True
@@ -154,6 +177,25 @@ class LockTable:
     def is_free(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
         """Returns whether `request` would grant all these locks at once."""
         return not self._is_blocked(Waiter(txn, priority, list(requested)))
+
+    def may_pass_queue(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
+        """Returns whether only the waiters for rows stand in the way of these locks, and each of them waits for a
+        holder of that row anyway. In PostgreSQL, a request that can share the row with its holders passes those.
+        """
+        waiter = Waiter(txn, priority, [])
+        for resource, mode in requested:
+            waiter.requested = [(resource, mode)]
+            if not self._is_blocked(waiter):
+                continue
+            if not resource[1] or self.reservations or self._has_conflicting_holder(txn, resource, mode):
+                return False
+            target = self._target(txn, resource, mode)
+            for other in self._queues.get(resource, {}).values():
+                if other.txn != txn and self._clashes(other, {resource: target}):
+                    modes = [wanted for node, wanted in other.requested if node == resource]
+                    if not any(self._has_conflicting_holder(other.txn, resource, wanted) for wanted in modes):
+                        return False
+        return True
 
     def release(self, txn: bytes) -> list[bytes]:
         """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, in queue order."""
@@ -190,26 +232,71 @@ class LockTable:
         assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
         self._grant(waiter)
 
-    # -- breaking deadlocks; a returned list has the transactions that got their locks
+    # -- giving locks back early; a returned list has the transactions that got their locks
 
-    def checkpoint(self, txn: bytes) -> None:
-        """Marks the current locks of `txn` as those to which `roll_back` returns."""
-        self._checkpoints[txn] = {}
+    def checkpoint(self, txn: bytes, statement: int) -> None:
+        """Marks the current locks of `txn` as those from before this `statement`. The numbers must rise."""
+        undo_log = self._undo_logs.setdefault(txn, [])
+        if undo_log and not undo_log[-1][1]:
+            undo_log.pop()
+        replaced: Modes = {}
+        self._checkpoints[txn] = replaced
+        undo_log.append((statement, replaced))
+        self._after_brief.pop(txn, None)
 
-    def roll_back(self, txn: bytes) -> list[bytes]:
-        """Leaves `txn` with the locks of its checkpoint, and drops its request."""
+    def roll_back(self, txn: bytes, statement: int, must_stay: Callable[[Resource], bool]) -> list[bytes]:
+        """Leaves `txn` with the locks that it had before this `statement`, and those that `must_stay`."""
+        undo_log = self._undo_logs[txn]
+        current = undo_log[-1][0]
+        earlier: Modes = {}
+        while undo_log and undo_log[-1][0] >= statement:
+            earlier.update(undo_log.pop()[1])
+        self.checkpoint(txn, current)
+        # A later rollback may still release the locks that stay.
+        self._checkpoints[txn].update(earlier)
+        return self._weaken(txn, earlier, must_stay)
+
+    def make_brief(self, txn: bytes) -> None:
+        """Turns the locks that `txn` has taken on keys since its checkpoint into brief ones."""
+        replaced = {resource: mode for resource, mode in self._checkpoints[txn].items() if resource[1]}
+        if replaced:
+            self._after_brief.setdefault(txn, {}).update(replaced)
+
+    def release_brief(self, txn: bytes, must_stay: Callable[[Resource], bool]) -> list[bytes]:
+        """Releases the brief locks of `txn`, except for those that `must_stay`."""
+        return self._weaken(txn, self._after_brief.pop(txn, {}), must_stay)
+
+    def _note_durations(
+        self, txn: bytes, lasting: Sequence[tuple[Resource, Mode]], brief: Sequence[tuple[Resource, Mode]]
+    ) -> None:
+        remaining = self._after_brief.setdefault(txn, {})
+        held = self.held_by(txn)
+        for resource, _ in brief:
+            remaining.setdefault(resource, held.get(resource))
+        for resource, mode in lasting:
+            if resource in remaining:
+                current = remaining[resource]
+                remaining[resource] = mode if current is None else JOIN[current][mode]
+
+    def _weaken(self, txn: bytes, modes: Modes, must_stay: Callable[[Resource], bool]) -> list[bytes]:
+        """Lowers the locks of `txn` to these `modes`, which must not be weaker than those of its checkpoint."""
+        held = self.held_by(txn)
         replaced = self._checkpoints[txn]
-        for resource, mode in replaced.items():
+        weakened = [node for node, mode in modes.items() if _is_stronger(held.get(node), mode) and not must_stay(node)]
+        for resource in weakened:
+            mode = modes[resource]
             if mode is None:
-                del self._held[txn][resource]
+                del held[resource]
                 self._counts[txn][resource[0]] -= 1
                 self._drop_holder(txn, resource)
             else:
-                self._held[txn][resource] = mode
+                held[resource] = mode
                 self._holders[resource][txn] = mode
-        self._drop_waiter(txn)
-        self.checkpoint(txn)
-        return self._grant_waiters(list(replaced))
+            if replaced.get(resource) == mode:
+                replaced.pop(resource, None)
+        return self._grant_waiters(weakened)
+
+    # -- breaking deadlocks
 
     def skip_queue(self, txn: bytes) -> list[bytes]:
         """Lets the request of `txn` wait only for holders, and puts all other waiters behind it."""
@@ -235,6 +322,28 @@ class LockTable:
 
     def held_by(self, txn: bytes) -> dict[Resource, Mode]:
         return self._held.get(txn, {})
+
+    def lasting_of(self, txn: bytes) -> dict[Resource, Mode]:
+        """Works like `held_by`, without the brief locks. Whoever needs one of those for longer must request it."""
+        held = self.held_by(txn)
+        remaining = self._after_brief.get(txn)
+        if not remaining:
+            return held
+        lasting = dict(held)
+        for resource, mode in remaining.items():
+            if mode is None:
+                lasting.pop(resource, None)
+            elif _is_stronger(held.get(resource), mode):
+                lasting[resource] = mode
+        return lasting
+
+    def has_brief(self, txn: bytes) -> bool:
+        """Returns whether `release_brief` has anything to do."""
+        remaining = self._after_brief.get(txn)
+        if not remaining:
+            return False
+        held = self.held_by(txn)
+        return any(_is_stronger(held.get(resource), mode) for resource, mode in remaining.items())
 
     def counts_of(self, txn: bytes) -> dict[int, int]:
         """Returns how many locks `txn` holds in each table."""
@@ -326,6 +435,9 @@ class LockTable:
         current = held.get(resource) if held else None
         return mode if current is None else JOIN[current][mode]
 
+    def _has_conflicting_holder(self, txn: bytes, resource: Resource, mode: Mode) -> bool:
+        return any(holder != txn for holder in self.conflicting([(resource, self._target(txn, resource, mode))]))
+
     def _is_blocked(self, waiter: Waiter) -> bool:
         """Returns whether a holder, a waiter ahead or a reservation conflicts with any lock of the request."""
         txn = waiter.txn
@@ -382,7 +494,7 @@ class LockTable:
             held[resource] = target
             if current is None:
                 counts[resource[0]] = counts.get(resource[0], 0) + 1
-            if replaced is not None:
+            if replaced is not None and target != current:
                 replaced.setdefault(resource, current)
             holders = self._holders.get(resource)
             if holders is None:
@@ -399,6 +511,8 @@ class LockTable:
         self._counts.pop(txn, None)
         self._priorities.pop(txn, None)
         self._checkpoints.pop(txn, None)
+        self._undo_logs.pop(txn, None)
+        self._after_brief.pop(txn, None)
         return touched
 
     def _drop_holder(self, txn: bytes, resource: Resource) -> None:

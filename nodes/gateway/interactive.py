@@ -83,12 +83,13 @@ from txstore.protocol.requests import (
     TxnState,
 )
 
-MAX_SAVEPOINTS = 100
+MAX_SAVEPOINTS = 100  # of a remote client; those of an SQL session count against its user's memory
 CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
 MAX_OPEN = 4_000  # one for each connection that an SQL server takes (monitoring/server/pgwire/server.py)
 MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
+RELEASE_MS = 600_000  # a rollback to a savepoint that takes longer aborts the transaction
 BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp
 
 
@@ -313,6 +314,7 @@ class InteractiveTxn:
         if outage is not None and not all(bound.reads_only for bound in bound_statements):
             raise StoreError.of(outage)
         access.allows_buffering = _allows_buffering(statements, bound_statements[0])
+        self.session.is_weak = statements[0].isolation is not Isolation.SERIALIZABLE
         access.repeatable_ts = 0 if reads_latest else self._repeatable_ts
         try:
             if access.buffered and not access.allows_buffering:
@@ -386,7 +388,7 @@ class InteractiveTxn:
         self._refuse_if_failed("no savepoint is made")
         if not name or len(name) > 63:  # PostgreSQL's limit; longer names are left to internal savepoints
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
-        if name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
+        if self._is_remote and name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
         self._access.savepoint(name)
 
@@ -400,6 +402,18 @@ class InteractiveTxn:
         self._access.rollback_to(name)
         self._access.effects = compacted(self._access.effects + drawn)
         self._is_failed = False
+
+    def release_since(self, name: str, held_locks: list[str], callback: Respond) -> None:
+        """Releases the locks that statements below SERIALIZABLE have taken since a savepoint. Call it right after
+        `roll_back_to`. It waits for no lock, but the shards may first have to undo many rows.
+        """
+        if self._begin_call(held_locks, callback):
+            deadline = deadline_after(self._host.now, RELEASE_MS)
+            self._task = Task(self._access.release_since(name, deadline), self._on_released)
+
+    def _on_released(self, error: StoreError | None) -> None:
+        if not self.is_done:
+            self._respond([] if error is None else error)
 
     # -- the end
 

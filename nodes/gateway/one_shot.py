@@ -284,14 +284,16 @@ class OneShotRequest:
         Returns the key's record if an earlier request has the key. Raises StalePlan or a StoreError, after which `run`
         may restart.
         """
+        takes_steps = False
         while True:
-            self._round = await self._choose_round(run.statements[0], run.bound_statements)
+            self._round = None if takes_steps else await self._choose_round(run.statements[0], run.bound_statements)
             outcome = await self._attempt(run, self._round)
             if isinstance(outcome, Committed):
                 return await self._reply(outcome)
             if isinstance(outcome, KeyConflict):
                 return outcome.key_record
             if self._needs_steps(outcome) and self.on_started is None:  # otherwise the client makes the next attempt
+                takes_steps = True
                 continue
             if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
                 break
@@ -415,6 +417,8 @@ class OneShotRequest:
                 lock_timeout_ms=wait_ms,
             )
             attempt.orders_errors = single.orders_errors
+            attempt.is_weak = single.is_weak
+            attempt.probes = single.probes and self.on_started is None  # a client's next attempt would probe again
             attempts.begin(attempt)
             outcome = await ended
             self.priority = attempts.running.pop(txn).priority

@@ -28,16 +28,17 @@ class LockMode(StrEnum):
 INTENTION_MODES = (LockMode.IS, LockMode.IX)
 
 
-class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):
     """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/transactions.md#locks).
 
     `table` is an entry's id or its `definition_id`. `key` is an encoded key or key prefix (`keys.encode`), or b"" for
-    the whole table on that shard.
+    the whole table on that shard. Below SERIALIZABLE, one that `is_brief` ends with its statement.
     """
 
     table: int
     key: bytes
     mode: LockMode
+    is_brief: bool = False
 
     @property
     def is_intention(self) -> bool:

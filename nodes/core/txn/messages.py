@@ -55,13 +55,15 @@ class Finish(IntEnum):
 
 
 class RestartStep(IntEnum):
-    """The part that an Execute has in restarting a statement after a deadlock."""
+    """What an empty step does with the transaction's locks."""
 
     NONE = 0
-    RELEASE = 1  # gives up the locks of the statement
+    RELEASE = 1  # gives up the locks of the statement, as after a deadlock
     # This step then requests the locks that the statement was waiting for, so that a real deadlock stays visible, and
     # the statement does not run into the same wait again.
     AWAIT = 2
+    RELEASE_BRIEF = 3  # ends a statement that has left brief locks (nodes/core/locks.py)
+    ROLL_BACK = 4  # gives up the locks of all statements from `Execute.undone_statement` on
 
 
 class RefusalCause(IntEnum):
@@ -86,7 +88,8 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     A one-shot request sends one Execute to each of its shards, with `step` 0. In an interactive transaction, `step`
     counts the steps at the shard from 1. A step builds on the row images of step `base_step` (0: none). `incarnation`
     repeats that of the first `StepResponse` (0: none yet), and `savepoints` lists the steps to which the transaction
-    may still roll back. The fragments fail if one wait for locks takes longer than `lock_timeout_ms` (0: no limit).
+    may still roll back, besides those up to `kept_until`. The fragments fail if one wait for locks takes longer than
+    `lock_timeout_ms` (0: no limit).
 
     All steps of one SQL statement have the same number in `statement`. After a deadlock, two empty steps prepare the
     statement for another try: one with `restart` RELEASE, and one with AWAIT. A transaction `is_interactive` if a
@@ -96,8 +99,11 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     A step that `prepares` is answered when its tentative PrepareTxn is applied
     (docs/architecture/transactions.md#interactive-transactions). It fails with WOULD_WAIT if it needs a worker or has
     to wait for a lock. A step that `probes` tries a statement by key under locks, in place of a search in a snapshot.
-    It waits for its planned locks only if they name committed rows, as that search would. Otherwise it fails with
-    WOULD_WAIT too.
+    It waits for its planned locks only if they name committed rows that meet its conditions, as that search would.
+    Otherwise it fails with WOULD_WAIT too. A one-shot request may probe as well.
+
+    The fragments of a statement below SERIALIZABLE are `is_weak`: they may have brief locks, and wait only where
+    PostgreSQL would. If a step `is_new_run`, all earlier steps of its statement are undone, and their locks turn brief.
     """
 
     txn: bytes
@@ -116,6 +122,10 @@ class Execute(msgspec.Struct, array_like=True, tag=1):
     is_interactive: bool = False
     prepares: bool = False
     probes: bool = False
+    is_weak: bool = False
+    is_new_run: bool = False
+    undone_statement: int = 0
+    kept_until: int = 0
 
 
 class Voted(msgspec.Struct, array_like=True, tag=2):
@@ -148,6 +158,7 @@ class StepResponse(msgspec.Struct, array_like=True, tag=24):
     version: int = -1
     is_prepared: bool = False
     may_spill: bool = False
+    has_brief_locks: bool = False
 
 
 class Finished(msgspec.Struct, array_like=True, tag=3):

@@ -385,7 +385,11 @@ class LockingAccess(ShardAccess):
         """
         self.begin_statement()
         try:
-            return await with_restarts(work, prepare_restart or partial(self.start_over, deadline))
+            result = await with_restarts(work, prepare_restart or partial(self.start_over, deadline))
+            # The commit of a one-shot request follows at once.
+            if self.session.is_interactive and (shards := self.session.shards_with_brief_locks()):
+                await self._step({shard: [NO_OP] for shard in shards}, deadline, RestartStep.RELEASE_BRIEF)
+            return result
         finally:
             self.end_statement()
 
@@ -560,28 +564,34 @@ class LockingAccess(ShardAccess):
         return _Atomic(self, name)
 
     def savepoint(self, name: str) -> None:
-        """Sets a savepoint, which replaces an older one of that name.
-
-        It also drops the saved states of the savepoints that the session does not have any more.
-        """
+        """Sets a savepoint, which replaces an older one of that name."""
         self.session.savepoint(name)
-        self._saved = {
-            saved_name: state for saved_name, state in self._saved.items() if saved_name in self.session.savepoints
-        }
+        self._saved.pop(name, None)
         self._saved[name] = _SavedState(
             self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered
         )
 
+    def forget_savepoint(self, name: str) -> None:
+        self.session.savepoints.pop(name, None)
+        self._saved.pop(name, None)
+
     def rollback_to(self, name: str) -> None:
-        """Returns to a savepoint.
+        """Returns to a savepoint, but keeps all locks.
 
         The deferred checks that have passed since then become due again, because the rows that satisfied them may be
         gone.
         """
         self.session.rollback_to(name)
         self.own_rows.on_undone()
+        while next(reversed(self._saved)) != name:
+            self._saved.popitem()
         saved = self._saved[name]
         self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered = saved
+
+    async def release_since(self, name: str, deadline: int) -> None:
+        """Releases the locks that were taken since the savepoint, to which the transaction has just returned."""
+        if shards := self.session.begin_release(name):
+            await self._step({shard: [NO_OP] for shard in shards}, deadline, RestartStep.ROLL_BACK)
 
     def earlier_effects(self) -> list[Effect]:
         return _without_notifications(self.effects)
@@ -728,7 +738,7 @@ class _Atomic:
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         if isinstance(error, (StalePlan, StoreError, Restart)):
             self._access.rollback_to(self._name)
-        self._access.session.savepoints.pop(self._name, None)
+        self._access.forget_savepoint(self._name)
 
 
 def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:

@@ -178,6 +178,7 @@ class StatementRun:
         first = self.statements[0]
         self.now_us = now_us
         access.session.lock_timeout_ms = first.lock_timeout_ms
+        access.session.is_weak = first.isolation is not Isolation.SERIALIZABLE
         access.note_context(first.context)
         if first.fires_triggers:
             return self._run_triggers(access, first)
@@ -300,6 +301,7 @@ class StatementRun:
                 return False
             case Reason.ROW_CHANGED if self._outdated_snapshots + 1 < isolation.MAX_SNAPSHOTS:
                 self._outdated_snapshots += 1
+                access.session.begin_run()
                 return True  # it keeps its plans and its locks
             case Reason.ROW_CHANGED | Reason.SEARCH_ABANDONED if search is not None:
                 self._abandoned.append(search)

@@ -111,6 +111,8 @@ async def _insert(
             if not gathered.plan.resolves_conflicts:
                 raise
             reads.start_over()
+            if not context.statement:  # otherwise the earlier statements of its batch need their locks
+                access.session.begin_run()
             # Under REPEATABLE READ, a duplicate that is newer than the snapshot is an error. An index entry does not
             # show that, so PostgreSQL takes over.
             if access.repeatable_ts:

@@ -19,7 +19,7 @@ from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.postgres.execution.evaluation import GatherResult
-from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.indexes import key_columns
 from nodes.sql.gather.read_context import ReadContext
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
@@ -96,15 +96,22 @@ class RowMarks:
         for position, packed in chosen.items():
             table = plan.tables[position].table
             locking = self._locking_context(plan, context, position)
+            if plan.skips_conflicts and not plan.runs_code and position not in self.by_table:
+                locking = msgspec.structs.replace(locking, is_brief=True)
             parts = await reads.compute(RereadRows(locking, table, packed))
             read_plans.append(ReadPlan(locking, table, parts, "by key"))
-        for read_plan, locked in zip(read_plans, await reads.fetch(read_plans), strict=True):
-            # FOR KEY SHARE allows a row to have changed, but not to be gone. The parameters are the keys' values, so
-            # they tell how many rows were asked for.
+        for position, read_plan, locked in zip(chosen, read_plans, await reads.fetch(read_plans), strict=True):
+            # FOR KEY SHARE allows a row to have changed, but not to be gone or to have other keys. The parameters are
+            # the keys' values, so they tell how many rows were asked for.
             if read_plan.context.row_mode == LockMode.KS:
                 key_values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
                 if sum([batch.row_count for batch in locked.batches]) < key_values // len(read_plan.table.primary_key):
                     raise concurrent_update()
+                if unique := _used_key_columns(plan, position):
+                    table = read_plan.table
+                    compared = NewRows(table, chosen[position], locked.packed, [*table.primary_key, *unique])
+                    if await reads.compute(compared):
+                        raise concurrent_update()
 
     def _locking_context(self, plan: GatherPlan, context: ReadContext, table: int) -> ReadContext:
         """Returns the context that locks a table's rows in the strongest way among its marks."""
@@ -113,11 +120,16 @@ class RowMarks:
         # A `row_mode` weakens the S of a read to KS, or the X of a write to NX.
         strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
         wait = WaitPolicy.NOWAIT if any(scan.wait == WaitPolicy.NOWAIT for scan in marks) else WaitPolicy.WAIT
-        has_other_keys = any(detail_of(index).is_unique for index in plan.tables[table].indexes)
-        # KS protects only the primary key, whereas FOR KEY SHARE must protect every unique key.
-        if all(scan.is_key_share for scan in marks) and not has_other_keys:
+        if all(scan.is_key_share for scan in marks):
             return msgspec.structs.replace(context, wait=wait, row_mode=LockMode.KS)
         return msgspec.structs.replace(context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
+
+
+def _used_key_columns(plan: GatherPlan, table: int) -> list[int]:
+    """Returns the positions of the columns of a table's unique indexes that the statement reads."""
+    columns = [column for index in plan.tables[table].indexes for column in key_columns(index)]
+    used = plan.projections.get(table)
+    return [column for column in columns if not used or column in used]
 
 
 class Locked(NamedTuple):

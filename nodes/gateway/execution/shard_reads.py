@@ -18,7 +18,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
-from nodes.gateway.execution.access import CheckingAccess, LatestAccess, LockingAccess, ShardAccess
+from nodes.gateway.execution.access import (
+    CheckingAccess,
+    LatestAccess,
+    LockingAccess,
+    ShardAccess,
+    SnapshotAccess,
+    TxnSnapshotAccess,
+)
 from nodes.gateway.execution.read_log import ReadLog
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.gateway.failures.errors import table_changed
@@ -30,7 +37,7 @@ from nodes.sql.gather.costs import Estimator
 from nodes.sql.gather.read_context import FragmentsByShard
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
+from nodes.sql.gather.steps import IndexLookup, PlanRead, RereadRows, TakeTopN
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.moving import RowSearch
 from nodes.sql.plans.bound import BoundStatement
@@ -359,6 +366,10 @@ class ShardReads:
         """
         results: dict[int, Fetched] = {}
         pending = dict(enumerate(plans))
+        if (writer := self.access.writer) is not None and writer.session.is_weak:
+            for number, plan in enumerate(plans):
+                if plan.finds_children and plan.access_path == "scan":
+                    results[number] = await self._scan_for_children(writer, pending.pop(number))
         while pending:
             if not may_scan and any(plan.is_direct for plan in pending.values()):
                 raise IndexUnusable
@@ -392,6 +403,36 @@ class ShardReads:
                         else fetched
                     )
         return [results[number] for number in range(len(plans))]
+
+    async def _scan_for_children(self, writer: LockingAccess, plan: ReadPlan) -> Fetched:
+        """Returns and locks the children of a foreign key that has no index, without locking their table.
+
+        A transaction that adds a child locks its parent until it ends. So once the parents are locked, a new snapshot
+        has all children. Others may still delete or move these, so it searches until it finds only locked ones.
+        """
+        if plan.parents is not None:
+            await self._read([plan.parents])
+        context = plan.context
+        if not context.writes:  # a child that stays is an error, so others may change its other columns
+            context = msgspec.structs.replace(context, row_mode=LockMode.KS)
+        locked: PackedRows = []
+        while (found := await self._read_latest(writer, plan)).packed not in (locked, []):
+            locked = found.packed
+            parts = await self.compute(RereadRows(context, plan.table, locked))
+            await self._read_anew([ReadPlan(context, plan.table, parts, "by key")])
+        return found
+
+    async def _read_latest(self, writer: LockingAccess, plan: ReadPlan) -> Fetched:
+        """Reads without locks, in a new snapshot and with the transaction's own writes."""
+        snapshot = SnapshotAccess(self.statements.reads, self.user)
+        snapshot.txn = writer.session.txn  # its waits may be part of a deadlock
+        snapshot.expect_several_rounds()
+        searches = self.searches
+        self.searches = TxnSnapshotAccess(snapshot, writer)
+        try:
+            return (await self._read_together([plan], at_snapshot=True))[0]
+        finally:
+            self.searches = searches
 
     async def _lookup(self, plan: ReadPlan, index: TableDef, entries: Fetched) -> ReadPlan:
         """Returns the read plan of the rows to which the entries of the index point."""

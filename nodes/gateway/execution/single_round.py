@@ -7,7 +7,8 @@ rounds, and then one more to prepare. But if it is alone and has an inline plan 
   only if the votes show all parents.
 - An UPDATE by key goes to its shard, which refuses it if a column of an index or of a foreign key would change.
 
-After such a refusal or a busy lock, one_shot.py makes another attempt in steps.
+After such a refusal or a busy lock, one_shot.py makes another attempt in steps. So it does below SERIALIZABLE if a
+search by key meets the lock of a row that it does not want.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from functools import partial
 
 import msgspec
 
+from nodes.core.txn.messages import WOULD_WAIT
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.inline_plans import VALUE_ERRORS, as_result, draw, drawn_values
 from nodes.gateway.execution.services import Services
@@ -49,13 +51,18 @@ async def single_round(
     if bound.kind == PlanKind.DDL or (first.context.temp_schema and _empties_on_commit(gateway, bound_statements)):
         return None
     # Below SERIALIZABLE, a statement must search a snapshot instead of locking a range (isolation.py).
-    if first.isolation is not Isolation.SERIALIZABLE and any(map(isolation.locks_pushed_range, bound_statements)):
+    is_weak = first.isolation is not Isolation.SERIALIZABLE
+    if is_weak and any(map(isolation.locks_pushed_range, bound_statements)):
         return None
+    single: SingleRound | None = None
     if are_direct(bound_statements):
-        return SingleRound(bound_statements, parts_of(bound_statements))
-    if bound.gathered is None or len(bound_statements) > 1 or not may_be_inline:
-        return None
-    return await _inline_round(gateway, bound, bound.gathered, deadline)
+        single = SingleRound(bound_statements, parts_of(bound_statements))
+    elif bound.gathered is not None and len(bound_statements) == 1 and may_be_inline:
+        single = await _inline_round(gateway, bound, bound.gathered, deadline)
+    if single is not None and is_weak:
+        single.is_weak = True
+        single.probes = any(map(isolation.searches_by_key, bound_statements))
+    return single
 
 
 def _empties_on_commit(gateway: Services, bound_statements: list[BoundStatement]) -> bool:
@@ -105,6 +112,8 @@ class SingleRound:
     def __init__(self, bound_statements: list[BoundStatement], parts: FragmentsByShard) -> None:
         self.parts = parts
         self.orders_errors = False  # see `Attempt`
+        self.is_weak = False  # see `Execute`
+        self.probes = False  # likewise
         self._bound_statements = bound_statements
 
     @property
@@ -118,7 +127,7 @@ class SingleRound:
 
     def needs_steps(self, error: ErrorInfo) -> bool:
         """Returns whether the attempt's error is only that of the single round, so that steps may succeed."""
-        return False
+        return error == WOULD_WAIT
 
     def record(self, statistics: StatementStatistics) -> None:
         """Counts the accesses that the statements' own fragments do not show."""
@@ -185,7 +194,7 @@ class InlineRound(SingleRound):
     def needs_steps(self, error: ErrorInfo) -> bool:
         if error.sqlstate == LockNotAvailable.sqlstate:
             return self.needs_votes
-        return self._insert is None and error.sqlstate.startswith(VALUE_ERRORS)
+        return error == WOULD_WAIT or (self._insert is None and error.sqlstate.startswith(VALUE_ERRORS))
 
     async def results(self, gateway: Services, by_shard: Rows, user: int, deadline: int) -> Results:
         """Raises ConstraintViolation if a parent is missing."""

@@ -252,6 +252,10 @@ class StatementProcessor:
     def shards(self) -> ShardMap:
         return self._host.shards
 
+    @property
+    def reads(self) -> ReadRouter:
+        return self._reads
+
     def any_shard(self) -> str:
         """Returns the shard for work that any shard could do. The gateways use different ones."""
         live = self._host.shards.live

@@ -440,7 +440,9 @@ class Dependencies:
                 version.row for version in new if rows.key_of(stored.table, version.row) not in keys
             ]
             must_see = at in conflicting or self._would_show_going_on()
-            reads += changes.conflict_reads(context, replace(plan, resolves_conflicts=must_see), stored, deltas)
+            only_skips = must_see and planner.operations.get(at) == {CmdType.CMD_INSERT}
+            resolving = replace(plan, resolves_conflicts=must_see, skips_conflicts=only_skips)
+            reads += changes.conflict_reads(context, resolving, stored, deltas)
         for reference in self._discovery.exact_references(plan) if result.error else ():
             child, parent = sides_of(reference.detail, plan.tables[reference.child], plan.tables[reference.parent])
             wanted = {child.key_in(version.row) for version in versions.get(reference.child, ())}

@@ -227,6 +227,10 @@ def steps(
         if delta.removed_pointers:
             deletions += writer.pointer_deletions(context, delta.removed_pointers)
         if updated:
+            rekeyed = rekeyed_rows(delta.table, changes)
+            if rekeyed and (exclusive := [row for row in updated if key_of(delta.table, row) in rekeyed]):
+                updates += writer.pieces(context, exclusive, Operation.UPDATE, LockMode.X)
+                updated = [row for row in updated if key_of(delta.table, row) not in rekeyed]
             updates += writer.pieces(context, updated, Operation.UPDATE, mode)
         added = writer.pieces(context, inserted, Operation.INSERT, mode)
         if delta.table.id in shown_keys:
@@ -255,6 +259,20 @@ def steps(
     return rounds
 
 
+def rekeyed_rows(table: TableDef, changes: Sequence[TableDelta]) -> set[tuple[Any, ...]]:
+    """Returns the primary keys of the table's rows that lose an entry in an index to which a foreign key could refer.
+
+    As in PostgreSQL, such an update locks its row like a DELETE, so FOR KEY SHARE holds it off.
+    """
+    keys: set[tuple[Any, ...]] = set()
+    for delta in changes:
+        index = delta.table
+        is_own_index = index.is_stored_index and index.depends_on[0] == table.name
+        if delta.removed and is_own_index and indexes.key_columns(index):
+            keys.update([indexes.row_key(index, entry) for entry in delta.removed])
+    return keys
+
+
 def _add_shown_values(index: TableDef, pieces: list[Piece], changes: Sequence[TableDelta]) -> None:
     """Gives the pieces that insert an index's entries the values of their rows, for the error of a duplicate."""
     for delta in changes:
@@ -277,8 +295,34 @@ def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> 
         key, child, parent = _parts_of(plan, reference)
         children, parents = sides_of(key, child, parent)
         if key.has_action and (keys := _replaced_keys(plan, changes.get(parent.table.id), parents)):
-            read_plans.append(children.find(context, keys))
+            read_plans.append(_children_read(context, children, parents, changes[parent.table.id], keys))
     return [read_plan for read_plan in read_plans if read_plan.parts]
+
+
+def _children_read(
+    context: ReadContext, children: ForeignKeySide, parents: ForeignKeySide, changed: TableDelta, keys: Tuples
+) -> ReadPlan:
+    """Returns the read of the children of the `changed` parents that have these keys."""
+    read_plan = children.find(context, keys)
+    if read_plan.access_path == "scan":
+        wanted = set(keys)
+        table = changed.table
+        parent_keys = [key_of(table, row) for row in changed.removed if parents.key_in(row) in wanted]
+        read_plan.finds_children = True
+        read_plan.parents = ReadPlan(context, table, read_fragments.by_keys(context, table, parent_keys), "by key")
+    return read_plan
+
+
+def conflict_context(context: ReadContext, plan: GatherPlan) -> ReadContext:
+    """Returns the context in which a statement looks for conflicts. DO NOTHING keeps no lock on those that it finds."""
+    return ReadContext(
+        context.statement,
+        context.shards,
+        writes=True,
+        max_rows=context.max_rows,
+        row_mode=LockMode.NX,
+        is_brief=plan.skips_conflicts,
+    )
 
 
 def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
@@ -288,9 +332,7 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
     the same key in an index, as with hashes. PostgreSQL must then compare the rows.
     """
     table = stored.table
-    context = ReadContext(
-        context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode=LockMode.NX
-    )
+    context = conflict_context(context, plan)
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
         yield ReadPlan(context, table, read_fragments.by_keys(context, table, keys), "by key")

@@ -106,8 +106,12 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
                 return msgspec.structs.replace(self, step=0, is_recheck=True).run()
             if missing and self.reason == CheckReason.NEW_KEY:  # the caller has just read the children
                 raise self.violation(missing[0])
+            if not missing:
+                return None
             limit = int(len(detail.columns) == 1)  # one child is enough
-            return self._next(missing, child.find(self.context, missing, limit, detail.columns)) if missing else None
+            children = child.find(self.context, missing, limit, detail.columns)
+            children.finds_children = True
+            return self._next(missing, children)
         for row in rows.unpack(self.child.table, self.read_rows):
             if child.key_in(row) in keys:
                 raise self.violation([row[position] for position in detail.columns])

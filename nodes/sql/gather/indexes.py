@@ -131,6 +131,16 @@ def row_key(index: TableDef, index_entry: Row) -> tuple[Value, ...]:
     return tuple(_pointer_in(index, index_entry))
 
 
+def key_columns(index: TableDef) -> list[int]:
+    """Returns the positions of the columns that FOR KEY SHARE protects because of this index: all of a unique one that
+    is neither partial nor on an expression.
+    """
+    detail = detail_of(index)
+    columns = [key.column for key in detail.keys]
+    is_key = detail.is_unique and not (detail.is_exclusion or detail.condition) and -1 not in columns
+    return columns if is_key else []
+
+
 def pointer_columns(index: TableDef) -> list[ColumnDef]:
     return _pointer_in(index, list(index.columns))
 

@@ -83,8 +83,10 @@ class GatherPlanner:
         self.write_to(
             [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
         )
+        on_conflict = {node["onConflictAction"] for node in writes} - {OnConflictAction.ONCONFLICT_NONE}
         self.amend(
-            resolves_conflicts=any(node["onConflictAction"] != OnConflictAction.ONCONFLICT_NONE for node in writes),
+            resolves_conflicts=bool(on_conflict),
+            skips_conflicts=bool(on_conflict) and OnConflictAction.ONCONFLICT_UPDATE not in on_conflict,
             may_replace_rows=len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes),
         )
         self._add_sequences(statement["planTree"], nodes, loaded)

@@ -95,10 +95,10 @@ def locks_of(context: ReadContext, table: TableDef, paths: list[list[bytes]]) ->
     if context.wait == WaitPolicy.SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
     if not paths[0] or len(paths) > MAX_LOCKED_KEYS:
-        return [Lock(table.id, b"", range_mode)]
+        return [Lock(table.id, b"", range_mode, context.is_brief)]
     mode = context.mode if len(paths[0]) == len(table.primary_key) else range_mode
     modes = {b"": intention} | {key: mode if key is path[-1] else intention for path in paths for key in path}
-    return [Lock(table.id, key, key_mode) for key, key_mode in modes.items()]
+    return [Lock(table.id, key, each, context.is_brief and each != intention) for key, each in modes.items()]
 
 
 @lru_cache(maxsize=MAX_CACHED_TABLES)

@@ -62,6 +62,9 @@ class ReadPlan(msgspec.Struct, array_like=True):
     It `is_direct` if no index helps, so that the shards could as well run the whole statement. For EXPLAIN,
     `access_path` names the way. With statistics, `parts` return about `estimated_rows`, and a lookup
     `estimated_matches`.
+
+    If it `finds_children` of a foreign key, no new one can appear while their parents are locked. They are locked
+    already, or else by the read of the `parents` (nodes/gateway/execution/shard_reads.py).
     """
 
     context: ReadContext
@@ -80,6 +83,8 @@ class ReadPlan(msgspec.Struct, array_like=True):
     estimated_matches: float | None = None
     is_index_only: bool = False  # the reader wants the entries of the index, and not their rows
     unbuilt: BuildFragments | None = None
+    finds_children: bool = False
+    parents: ReadPlan | None = None
 
 
 def find(

@@ -265,21 +265,30 @@ class RereadRows(msgspec.Struct, array_like=True, tag="again"):
 
 
 class NewRows(msgspec.Struct, array_like=True, tag="new"):
-    """Computes whether any of the `read_rows` is not among the `known` ones, or has other values there."""
+    """Computes whether any of the `read_rows` is not among the `known` ones, or has other values there.
+
+    If it has the positions of some `columns`, it compares only these.
+    """
 
     result_type: ClassVar[Any] = bool
 
     table: TableDef
     known: PackedRows
     read_rows: PackedRows
+    columns: list[int] = []
 
     @property
     def size(self) -> int:
         return rows.cost(2 * self.known + self.read_rows)
 
     def run(self, _: object = None) -> bool:
+        if self.columns:
+            return not self._values_in(self.known).issuperset(self._values_in(self.read_rows))
         together = rows.unpack(self.table, self.known + self.read_rows)
         return rows.pack(together) != rows.pack(rows.unpack(self.table, self.known))
+
+    def _values_in(self, packed: PackedRows) -> set[tuple[Any, ...]]:
+        return {tuple([row[column] for column in self.columns]) for row in rows.unpack(self.table, packed)}
 
 
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):

@@ -214,8 +214,7 @@ class InsertRun(PlanRun):
         table = delta.table
         may_conflict = indexes.detail_of(table).is_unique if table.is_stored_index else not table.has_hidden_key
         keys = [rows.key_of(table, row) for row in delta.added] if may_conflict else []
-        context = ReadContext(self.context.statement, self.context.shards, writes=True, row_mode=LockMode.NX)
-        return by_keys(context, table, keys, table.primary_key)
+        return by_keys(changes.conflict_context(self.context, self.gathered.plan), table, keys, table.primary_key)
 
     def _drop_conflicts(self, deltas: list[TableDelta], lookups: list[FragmentsByShard], answers: Answers) -> None:
         """Removes each new row whose key a lookup has found in the table or in one of its indexes, together with its
@@ -321,7 +320,12 @@ class UpdateRun(PlanRun):
         self.row_count = len(change.added)
         self.checks = operators.checks(self.context, self.gathered.plan, change)
         deltas = operators.index_deltas(change)
-        for step in changes.steps(self.context, deltas, operators.writers, self.gathered.plan.shown_keys):  # noqa: UP028
+        steps = changes.steps(self.context, deltas, operators.writers, self.gathered.plan.shown_keys)
+        if changes.rekeyed_rows(operators.table, deltas):
+            locks = [lock if lock.is_intention else Lock(lock.table, lock.key, LockMode.X) for lock in self._locks]
+            locking = Fragment(self.context.statement, "", [], old.tables, locks, False, point=True)
+            steps[0].setdefault(self.shard, []).append(locking)
+        for step in steps:  # noqa: UP028
             yield step
         yield {}
 

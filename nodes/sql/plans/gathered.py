@@ -273,7 +273,7 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
       only looks at the sequence, and -1 if the number is unknown.
     - A write may run page by page over the rows of the scan `paged_scan`, unless that is -1. `stream` says the same for
       the result of a SELECT.
-    - It `resolves_conflicts` if it has ON CONFLICT.
+    - It `resolves_conflicts` if it has ON CONFLICT, and `skips_conflicts` if that is only DO NOTHING.
     - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
     - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
@@ -291,6 +291,7 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
     written: list[int] = []
     references: list[ForeignKeyRef] = []
     resolves_conflicts: bool = False
+    skips_conflicts: bool = False
     sequences: list[tuple[TableDef, int]] = []
     sets_sequences: bool = False
     stream: PagedScan | None = None

@@ -82,11 +82,11 @@ class LockMonitor:
         finish = participant.finish
 
         def watched_evaluate(active: ActiveTxn) -> None:
-            self._check_planned_locks(name, participant, active)
+            self._check_planned_locks(name, participant, active, is_evaluating=True)
             evaluate(active)
 
         def watched_finish(active: ActiveTxn) -> None:
-            self._check_planned_locks(name, participant, active)
+            self._check_planned_locks(name, participant, active, is_evaluating=False)
             held = participant.locks.held_by(active.txn)
             for image in active.images:
                 table = participant.state.engine.table(image.table)
@@ -126,8 +126,11 @@ class LockMonitor:
                 if table_id == table.id and mode in (Mode.S, Mode.SIX) and is_prefix(table, key):
                     count("written beside a prefix that is locked")
 
-    def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn) -> None:
-        wanted = planned_locks(active.fragments, {}).items()
+    def _check_planned_locks(self, name: str, participant: Participant, active: ActiveTxn, is_evaluating: bool) -> None:
+        lasting, brief = planned_locks(active.fragments, {}, active.is_weak)
+        wanted = [*lasting.items(), *brief.items()]
+        if active.is_weak and not is_evaluating and not active.images:  # see needless_waits.py
+            wanted = [(resource, mode) for resource, mode in lasting.items() if mode != Mode.KS]
         message = f"{name}: {active.txn.hex()} is evaluated without the locks of its plan"
         require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 

@@ -220,6 +220,8 @@ class Attempt:
         else:
             self._finish = Finish.PREPARE
         self.orders_errors = False
+        self.is_weak = False  # see Execute
+        self.probes = False  # likewise
         self.has_all_votes = False
         self._failures: dict[str, Refused] = {}  # by shard; each counts only once the earlier parts have voted
         self._seen_ts = 0
@@ -451,6 +453,8 @@ class Attempt:
             self.txn, self.priority, self._sender.node, self._finish, part.fragments, remaining_ms, *part.last
         )
         message.lock_timeout_ms = self._lock_timeout_ms
+        message.is_weak = self.is_weak
+        message.probes = self.probes
         part.sent_to = self._sender.to_leader(shard, message)
         part.sent_at = self._sender.now
         part.was_sent = part.was_sent or part.sent_to != 0

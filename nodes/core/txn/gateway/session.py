@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import IntEnum, auto
+from itertools import islice
+from typing import NamedTuple
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
@@ -45,6 +47,8 @@ from nodes.sql.fragments import Fragment, ShardRows
 from txstore.errors import ErrorInfo
 from txstore.protocol import ids
 
+LISTED_SAVEPOINTS = 16  # a step lists only the newest ones, and its shard keeps all older ones
+
 
 class SessionState(IntEnum):
     """The state of an interactive transaction at its gateway."""
@@ -58,21 +62,34 @@ Rows = dict[str, list[ShardRows]]
 StepCallback = Callable[[Rows, StepResponse | None], None]
 
 
+class Savepoint(NamedTuple):
+    """Holds the `steps` that each shard must keep, and the number of the last `statement` before the savepoint."""
+
+    steps: dict[str, int]
+    statement: int
+
+
 class ShardSteps:
     """Tracks a transaction's steps at one shard.
 
     `step` is the last one sent, with its `fragments` and its `response` (None until that arrives). `base_step` is the
     step that the next one builds on. The shard's first answer sets `incarnation`, and `holder`, the node that holds the
     transaction. `sent_to` is the node that got the last copy of the step (0: none), and `sent_at` the tick.
+    `statement` is the last one that may hold locks there, and `new_run_step` the last step that `is_new_run`.
     """
 
-    __slots__ = ("response", "fragments", "holder", "base_step", "step", "sent_at", "sent_to", "incarnation")
+    __slots__ = (
+        "response", "fragments", "holder", "base_step", "step", "sent_at", "sent_to", "incarnation", "statement",
+        "new_run_step",
+    )  # fmt: skip
 
     def __init__(self) -> None:
         self.step = self.base_step = self.incarnation = self.holder = 0
         self.fragments: list[Fragment] = []
         self.response: StepResponse | None = None
         self.sent_to = self.sent_at = 0
+        self.statement = 0
+        self.new_run_step = 0
 
 
 class TxnSession:
@@ -91,7 +108,10 @@ class TxnSession:
         self.lock_timeout_ms = 0  # applies to the next steps; see Execute
         self.is_interactive = False  # see Execute
         self.probes = False  # applies to the next steps; see Execute
+        self.is_weak = False  # likewise
         self.statement = 0  # the number of the current statement
+        self._strict_statement = 0  # the last one that has read under SERIALIZABLE
+        self._undone_statement = 0  # see Execute
         self.statement_shards: dict[str, None] = {}  # the shards that the current statement has asked
         self.blocked_at = ""  # the shard at which a step was waiting when it last gave way in a deadlock
         self._restart = RestartStep.NONE
@@ -101,7 +121,7 @@ class TxnSession:
         self.needs_decision = False  # its commit is logged even if it has written nothing
         self._needs_two_phases = False  # a shard may have prepared or spilled, even if that was undone
         self.shards: dict[str, ShardSteps] = {}
-        self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
+        self.savepoints: dict[str, Savepoint] = {}  # by name, oldest first
         self._commit_group = commit_group
         self._sender = sender
         self._on_lost = on_lost
@@ -132,6 +152,22 @@ class TxnSession:
         self.statement += 1
         self.statement_shards = {}
 
+    def begin_run(self) -> None:
+        """Notes that the statement starts anew, with all its steps undone. The locks that these have taken on keys
+        last only until its end, unless it takes them again.
+        """
+        for shard in self.statement_shards if self.is_weak else ():
+            self.shards[shard].new_run_step = self.shards[shard].step + 1
+
+    def shards_with_brief_locks(self) -> list[str]:
+        shards = []
+        for shard in self.statement_shards:
+            progress = self.shards[shard]
+            response = progress.response
+            if progress.new_run_step > progress.step or (response is not None and response.has_brief_locks):
+                shards.append(shard)
+        return shards
+
     def run(
         self,
         parts: dict[str, list[Fragment]],
@@ -157,10 +193,14 @@ class TxnSession:
         self._needs_two_phases |= prepares
         self._is_giving_way = False
         for shard, fragments in parts.items():
+            # LOCK TABLE counts as SERIALIZABLE at every level, but reads nothing.
+            if not self.is_weak and self._strict_statement < self.statement and any(each.sql for each in fragments):
+                self._strict_statement = self.statement
             self.statement_shards[shard] = None
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
             progress = self.shards.setdefault(shard, ShardSteps())
             progress.step += 1
+            progress.statement = self._undone_statement - 1 if restart == RestartStep.ROLL_BACK else self.statement
             progress.fragments = fragments
             progress.response = None
             self._send(shard, progress)
@@ -173,14 +213,24 @@ class TxnSession:
     def savepoint(self, name: str) -> None:
         """Creates a savepoint, which replaces an older one of the same name."""
         self.savepoints.pop(name, None)
-        self.savepoints[name] = {shard: progress.base_step for shard, progress in self.shards.items()}
+        steps = {shard: progress.base_step for shard, progress in self.shards.items()}
+        self.savepoints[name] = Savepoint(steps, self.statement)
 
     def rollback_to(self, name: str) -> None:
         """Rolls back to a savepoint, and drops all newer ones."""
         while next(reversed(self.savepoints)) != name:
             self.savepoints.popitem()
         for shard, progress in self.shards.items():
-            progress.base_step = self.savepoints[name].get(shard, 0)
+            progress.base_step = self.savepoints[name].steps.get(shard, 0)
+
+    def begin_release(self, name: str) -> list[str]:
+        """Returns the shards that must get a ROLL_BACK step, to release the locks that were taken since a savepoint.
+
+        SERIALIZABLE keeps its locks, because its client has seen what the undone statements have read.
+        """
+        self._undone_statement = max(self.savepoints[name].statement, self._strict_statement) + 1
+        self.begin_statement()
+        return [shard for shard, progress in self.shards.items() if progress.statement >= self._undone_statement]
 
     def on_step_response(self, sender: int, message: StepResponse) -> None:
         """Records a shard's answer, unless it is a duplicate or belongs to another step or incarnation."""
@@ -318,7 +368,8 @@ class TxnSession:
     def _send(self, shard: str, progress: ShardSteps) -> None:
         remaining_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
         gateway = self._sender.node
-        saved_steps = tuple(sorted({steps.get(shard, 0) for steps in self.savepoints.values()} - {0}))
+        newest = [saved.steps.get(shard, 0) for saved in islice(reversed(self.savepoints.values()), LISTED_SAVEPOINTS)]
+        saved_steps = tuple(sorted(set(newest) - {0}))
         message = Execute(
             self.txn,
             self.priority,
@@ -336,6 +387,10 @@ class TxnSession:
             self.is_interactive,
             self._prepares,
             self.probes,
+            self.is_weak,
+            progress.step == progress.new_run_step,
+            self._undone_statement,
+            newest[-1] if len(self.savepoints) > LISTED_SAVEPOINTS else 0,
         )
         progress.sent_to = self._sender.to_leader(shard, message)
         progress.sent_at = self._sender.now

@@ -22,7 +22,8 @@ so the shard may abort the transaction until it is prepared. See docs/architectu
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from nodes.core import limits
 from nodes.core.host import GATEWAY, Host
@@ -39,11 +40,12 @@ from nodes.core.txn.messages import (
     GiveWay,
     RefusalCause,
     Refused,
+    RestartStep,
     SkipQueue,
     Voted,
     Wound,
 )
-from nodes.core.txn.participant import lock_planning
+from nodes.core.txn.participant import lock_planning, needless_waits
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
 from nodes.core.txn.participant.end_batching import EndTxnBatcher
 from nodes.core.txn.participant.evaluation import StatementRunner
@@ -54,6 +56,7 @@ from nodes.core.txn.participant.steps import StepRunner
 from nodes.core.txn.priorities import has_timestamp
 from nodes.sql.fragments import ALL_APPLICATIONS
 from nodes.sql.gather import indexes
+from nodes.sql.schema import EntryKind
 from txstore.errors import ErrorInfo
 from txstore.protocol import applications, ids
 
@@ -170,12 +173,13 @@ class Participant:
             error = WOULD_WAIT if self._must_not_wait(active) else error
             self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
         else:
-            held = self.locks.held_by(active.txn)
-            planned = lock_planning.planned_locks(active.fragments, held)
+            held = self.locks.lasting_of(active.txn)
+            planned, brief = lock_planning.planned_locks(active.fragments, held, active.is_weak)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), Mode.IS)  # even SKIP LOCKED waits for an uncommitted schema change
-            required = lock_planning.locks_to_acquire(held, planned, self.locks.counts_of(active.txn))
-            self.acquire(active, required)
+            counts = self.locks.counts_of(active.txn)
+            required = lock_planning.locks_to_acquire(held, planned, counts)
+            self.acquire(active, required, lock_planning.locks_to_acquire(held, brief, counts) if brief else ())
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -204,25 +208,48 @@ class Participant:
 
     # -- locks
 
-    def acquire(self, active: ActiveTxn, required: LockList) -> None:
+    def acquire(self, active: ActiveTxn, required: LockList, brief: Sequence[tuple[Resource, Mode]] = ()) -> None:
         """Requests locks. The transaction is then queued for `run`, waits, or fails if it must not wait."""
-        if self.locks.request(active.txn, active.priority, required):
+        if self.locks.request(active.txn, active.priority, required, brief):
             self._granted.append(active.txn)
-        elif self._must_not_wait(active):
-            self._fail_wait(active, WOULD_WAIT)
-        else:
-            self.wait(active)
+        elif active.is_weak and self.locks.may_pass_queue(active.txn, active.priority, [*required, *brief]):
+            self._skip_queue(active)
+        elif not (active.is_weak and self._answer_without_waiting(active, required, brief)):
+            if self._must_not_wait(active):
+                self._fail_wait(active, WOULD_WAIT)
+            else:
+                self.wait(active)
         # A transaction that gave way in a deadlock is back, so its request replaces its reservation.
-        if required and self.locks.reservations:
+        if (required or brief) and self.locks.reservations:
             self._granted.extend(self.locks.unreserve(active.priority))
+
+    def _answer_without_waiting(
+        self, active: ActiveTxn, required: LockList, brief: Sequence[tuple[Resource, Mode]]
+    ) -> bool:
+        """Answers a queued step whose result does not depend on those in its way, and returns whether it has."""
+        contested = needless_waits.needless_locks(self.state, self.locks, self.active, active)
+        if not contested or (evaluation := needless_waits.evaluate_at_once(self.state, active)) is None:
+            return False
+        self._granted.extend(self.locks.withdraw(active.txn))
+        free = [lock for lock in required if lock[0] not in contested]
+        free_brief = [lock for lock in brief if lock[0] not in contested]
+        is_granted = self.locks.request(active.txn, active.priority, free, free_brief)
+        assert is_granted, "the other locks were free a moment ago"
+        if evaluation.error is None:
+            active.rows = evaluation.rows
+            active.images = []
+            self.finish(active)
+        else:
+            refusal = Refused(active.txn, self.host.group, RefusalCause.FAILED, error=evaluation.error)
+            self.fail_statement(active, refusal)
+        return True
 
     def _must_not_wait(self, active: ActiveTxn) -> bool:
         """Returns whether a step that `probes` (see Execute) must fail instead of waiting.
 
-        Below SERIALIZABLE, a search by key must not wait for a row that another transaction has inserted but not
-        committed.
+        Below SERIALIZABLE, a search by key must wait only for committed rows that meet its conditions.
         """
-        return active.probes and not lock_planning.names_stored_rows(self.state, active)
+        return active.probes and not needless_waits.wants_all_its_rows(self.state, active)
 
     def wait(self, active: ActiveTxn) -> None:
         """Lets a transaction wait whose lock request is queued, and wounds the younger ones in its way."""
@@ -326,13 +353,13 @@ class Participant:
             self._wound_for(active.txn)  # some of its blockers may be younger now
         self.run()
 
-    # -- the remedies for deadlocks (nodes/core/txn/deadlocks.py)
+    # -- giving locks back early, also as a remedy for deadlocks (nodes/core/txn/deadlocks.py)
 
     def enter_statement(self, active: ActiveTxn, statement: int) -> None:
         """Sets a checkpoint of the transaction's locks if a new statement begins."""
         if statement != active.statement:
             active.statement = statement
-            self.locks.checkpoint(active.txn)
+            self.locks.checkpoint(active.txn, statement)
 
     def restartable_statement(self, txn: bytes) -> int:
         """Returns the number of the statement whose locks `txn` could release to break a deadlock, or 0.
@@ -343,18 +370,49 @@ class Participant:
         active = self.active.get(txn)
         return 0 if active is None or txn in self.state.spilled else active.statement
 
-    def release_statement(self, txn: bytes) -> None:
-        """Releases the locks that `txn` has taken since its statement began, unless it has spills."""
-        if self.restartable_statement(txn):
-            self.active[txn].last_commits.clear()  # its spills are undone, and others may write these tables again
-            self._granted.extend(self.locks.roll_back(txn))
+    def release_early(self, active: ActiveTxn, message: Execute) -> None:
+        """Releases the locks that a step gives up. The writes under them are undone by now."""
+        txn = active.txn
+        if message.is_new_run:
+            self.locks.make_brief(txn)
+        must_stay = partial(self._must_stay, active, message.restart)
+        if message.restart == RestartStep.RELEASE_BRIEF:
+            self._granted.extend(self.locks.release_brief(txn, must_stay))
+        elif message.restart == RestartStep.RELEASE:
+            self._granted.extend(self.locks.roll_back(txn, active.statement, must_stay))
+        elif message.restart == RestartStep.ROLL_BACK:
+            self._granted.extend(self.locks.roll_back(txn, message.undone_statement, must_stay))
+        # Others may again write the tables whose spills are undone.
+        held = self.locks.held_by(txn)
+        for table in [table for table in active.last_commits if held.get((table, b"")) != Mode.X]:
+            del active.last_commits[table]
+
+    def _must_stay(self, active: ActiveTxn, release: RestartStep, resource: Resource) -> bool:
+        """Returns whether an exclusive lock outlasts its `release`, because it guards something that stays.
+
+        That may be spilled rows, images that have relied on a brief lock, or a sequence that the gateway advances
+        itself since a schema change has locked it.
+        """
+        table, key = resource
+        if self.locks.held_by(active.txn)[resource] != Mode.X:
+            return False
+        spilled = self.state.spilled.get(active.txn)
+        has_spills = spilled is not None and table in spilled.tables
+        if release == RestartStep.RELEASE_BRIEF:
+            writes = active.writes.tables.get(table)
+            return has_spills or (writes is not None and bool(writes.under(key)))
+        entry = self.state.engine.table(table) if release == RestartStep.ROLL_BACK else None
+        return not key and (has_spills or (entry is not None and entry.kind == EntryKind.SEQUENCE))
 
     def on_skip_queue(self, message: SkipQueue) -> None:
         """Lets the statement pass the other waiters, if it is still waiting."""
         if self.locks.is_waiting(message.txn) and self.active[message.txn].statement == message.statement:
-            self.active[message.txn].is_woundable = False  # or those that it passes would abort it
-            self._granted.extend(self.locks.skip_queue(message.txn))
+            self._skip_queue(self.active[message.txn])
             self.run()
+
+    def _skip_queue(self, active: ActiveTxn) -> None:
+        active.is_woundable = False  # or those that it passes would abort it
+        self._granted.extend(self.locks.skip_queue(active.txn))
 
     def on_give_way(self, message: GiveWay) -> None:
         """Reserves the locks of a deadlock's victim for its next try. If it waits here, fails its step, or aborts it if

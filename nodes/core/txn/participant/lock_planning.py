@@ -11,8 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import reduce
 
-from nodes.core.engine import Engine, StoreBlocked
-from nodes.core.limits import INLINE_BUDGET_MS
+from nodes.core.engine import Engine
 from nodes.core.locks import COARSE, JOIN, MODES, Mode, Resource
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
@@ -21,16 +20,20 @@ from nodes.sql import keys
 from nodes.sql.fragments import Fragment
 from nodes.sql.images import Image
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
-from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, IndexDef, TableDef
-from nodes.sql.time_budget import BudgetExceeded
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change
 
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
-MAX_PROBED_ROWS = 16  # the event loop looks up this many for a step that probes
 
 
-def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, Mode]) -> dict[Resource, Mode]:
-    """Returns the locks to take before the evaluation. Leaves out those in a table on which X is `held`."""
-    required: dict[Resource, Mode] = {}
+def planned_locks(
+    fragments: Sequence[Fragment], held: Mapping[Resource, Mode], is_weak: bool = False
+) -> tuple[dict[Resource, Mode], dict[Resource, Mode]]:
+    """Returns the lasting and the brief locks to take before the evaluation. Only a step that `is_weak` has brief ones.
+
+    Leaves out those in a table on which X is `held`.
+    """
+    lasting: dict[Resource, Mode] = {}
+    brief: dict[Resource, Mode] = {}
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
@@ -42,50 +45,9 @@ def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, Mode]) 
                 continue
             resource = (lock.table, lock.key)
             mode = MODES[lock.mode]
+            required = brief if lock.is_brief and is_weak else lasting
             required[resource] = mode if resource not in required else JOIN[required[resource]][mode]
-    return required
-
-
-def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
-    """Returns whether each planned lock, other than an intention lock, is for a single committed row.
-
-    A step that `probes` may wait for its locks only then (see Execute). The rows are looked up without locks. An
-    outdated answer is harmless, because it only decides whether the step waits. In case of doubt it is False.
-    """
-    if stale_version(state.engine, active) is not None:
-        return False  # its keys may not fit the table
-    locks = {
-        (lock.table, lock.key): lock
-        for fragment in active.fragments
-        for lock in fragment.locks
-        if not lock.is_intention
-    }
-    if len(locks) > MAX_PROBED_ROWS:
-        return False
-    lookups = []
-    for lock in locks.values():
-        table = state.engine.table(lock.table)
-        if table is None or (lookup := _lookup(table, lock)) is None:
-            return False
-        lookups.append(lookup)
-    try:
-        evaluation = state.evaluate(lookups, [], INLINE_BUDGET_MS)
-    except BudgetExceeded, StoreBlocked:
-        return False
-    return evaluation.error is None and all(result.rows for result in evaluation.rows)
-
-
-def _lookup(table: TableDef, lock: Lock) -> Fragment | None:
-    """Returns the read of the row or the unique index entry that the lock names, or None if it names a range."""
-    columns = [table.columns[position] for position in table.primary_key]
-    index = table.detail
-    values = keys.decode([column.type for column in columns], lock.key)
-    unique_length = len(index.keys) if isinstance(index, IndexDef) and index.is_unique else len(columns)
-    if len(values) < unique_length:
-        return None
-    condition = " AND ".join([f"{columns[position].sql} = ?{position + 1}" for position in range(len(values))])
-    sql = f"SELECT 1 FROM {table.physical} WHERE {condition} LIMIT 1"
-    return Fragment(0, sql, values, [(table.id, table.version)], [lock], writes=False, is_narrow=True)
+    return lasting, brief
 
 
 def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:

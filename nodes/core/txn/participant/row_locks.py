@@ -244,9 +244,7 @@ class RowLocker:
             if len(unlocked) == limit:
                 break
             required = self._locks_for(fragment, fragment.rows, row)
-            if self._locks.is_free(active.txn, active.priority, required) and not any(
-                resource in changed for resource, _ in required
-            ):
+            if self._is_free(active, required) and not any(resource in changed for resource, _ in required):
                 unlocked.append(row)
         return unlocked
 
@@ -269,9 +267,17 @@ class RowLocker:
 
     def _try_lock(self, active: ActiveTxn, required: LockList) -> bool:
         """Takes all these locks if they are free, and otherwise none."""
-        return self._locks.is_free(active.txn, active.priority, required) and self._locks.request(
-            active.txn, active.priority, required
-        )
+        if not self._is_free(active, required):
+            return False
+        if not self._locks.request(active.txn, active.priority, required):
+            active.is_woundable = False  # or those that it passes would abort it
+            self._locks.skip_queue(active.txn)
+        return True
+
+    def _is_free(self, active: ActiveTxn, required: LockList) -> bool:
+        if self._locks.is_free(active.txn, active.priority, required):
+            return True
+        return active.is_weak and self._locks.may_pass_queue(active.txn, active.priority, required)
 
     def _lock_count(self, active: ActiveTxn) -> int:
         return len(self._locks.held_by(active.txn))

@@ -14,8 +14,8 @@
       │ <────────────── Finished
 
 Each step names the step whose images it builds on. So a failed statement or a rollback to a savepoint leaves no
-changes, although the locks stay. A duplicate of the last step gets the same answer again. Images that are too
-many for memory are spilled to the store between two steps (spilling.py).
+changes. The locks stay, unless an empty step gives them back (`RestartStep`). A duplicate of the last step gets the
+same answer again. Images that are too many for memory are spilled to the store between two steps (spilling.py).
 
 A step with the deferred checks of a commit also `prepares`, but only tentatively. If the gateway sends a further
 step instead of an outcome, UnprepareTxn takes that back first. Only the answer to the preparing
@@ -52,6 +52,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from nodes.core.host import Host
+from nodes.core.locks import LockTable
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import UnprepareTxn, encode
@@ -85,6 +86,7 @@ class StepOwner(Protocol):
 
     state: ShardState
     host: Host
+    locks: LockTable
     active: dict[bytes, ActiveTxn]
     row_locker: RowLocker
     spiller: Spiller
@@ -95,7 +97,7 @@ class StepOwner(Protocol):
     def begin(self, active: ActiveTxn) -> None: ...
     def acquire(self, active: ActiveTxn, required: LockList) -> None: ...
     def enter_statement(self, active: ActiveTxn, statement: int) -> None: ...
-    def release_statement(self, txn: bytes) -> None: ...
+    def release_early(self, active: ActiveTxn, message: Execute) -> None: ...
     def wound_again(self, waiters: list[bytes]) -> None: ...
     def run(self) -> None: ...
     def finish(self, active: ActiveTxn) -> None: ...
@@ -169,8 +171,8 @@ class StepRunner:
 
     def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
         """Runs the step, once the store has exactly the spills that it builds on."""
-        if message.restart == RestartStep.RELEASE:
-            self._participant.release_statement(active.txn)
+        if message.restart or message.is_new_run:
+            self._participant.release_early(active, message)
         if message.restart == RestartStep.AWAIT:
             active.transition(ActiveState.LOCKING)
             self._participant.acquire(active, active.awaited)
@@ -248,6 +250,7 @@ class StepRunner:
     def _end_step(self, active: ActiveTxn, response: StepResponse) -> None:
         active.transition(ActiveState.IDLE)
         self._end_batcher.propose_if_idle()
+        response.has_brief_locks = self._participant.locks.has_brief(active.txn)
         active.last_response = response
         active.seen_ts = self._state.largest_ts
         active.pinged_at = self._host.now

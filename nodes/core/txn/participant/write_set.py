@@ -213,19 +213,24 @@ class WriteSet:
             self._swap(table, key, write)
         undo.clear()
 
-    def begin_step(self, base_step: int, kept_steps: Container[int]) -> None:
-        """Goes back to the end of `base_step`, and forgets the savepoints before it that are not among `kept_steps`."""
+    def begin_step(self, base_step: int, kept_steps: Container[int], kept_until: int = 0) -> None:
+        """Goes back to the end of `base_step`, and forgets the savepoints between the step `kept_until` and that one,
+        unless they are among `kept_steps`.
+        """
         self.undo_step()
         while self.base.step > base_step:
             self._savepoints.pop()
             self.undo_step()
-        kept = self._savepoints[:1]
-        for savepoint in self._savepoints[1:]:
+        last_kept = len(self._savepoints) - 1
+        while self._savepoints[last_kept].step > kept_until:
+            last_kept -= 1
+        kept = [self._savepoints[last_kept]]
+        for savepoint in self._savepoints[last_kept + 1 :]:
             if savepoint.step == base_step or savepoint.step in kept_steps:
                 kept.append(savepoint)
             else:
                 self._release(savepoint, kept[-1])
-        self._savepoints = kept
+        self._savepoints[last_kept:] = kept
 
     def _release(self, savepoint: Savepoint, earlier: Savepoint) -> None:
         """Merges the undo log of a `savepoint` that is forgotten into that of the `earlier` one, whose own entries win.

@@ -48,6 +48,9 @@ class LockUse(NamedTuple):
     is_xact: bool
 
 
+TransactionUses = frozenset[tuple[str, LockUse]]  # each with the key of its lock
+
+
 @dataclass
 class _HeldLock:
     """A named lock that the session has, with the number of lock calls of each kind that still need it."""
@@ -157,6 +160,25 @@ class AdvisoryLocks:
         for held in self._held.values():
             if held.uses.total():
                 held.uses[LockUse(held.is_shared, is_xact=True)] = 1
+
+    def transaction_uses(self) -> TransactionUses:
+        """Returns what a savepoint must remember for `roll_back_to`."""
+        return frozenset(
+            [
+                (key, use)
+                for key, held in self._held.items()
+                for use, count in held.uses.items()
+                if count and use.is_xact
+            ]
+        )
+
+    async def roll_back_to(self, uses: TransactionUses) -> None:
+        """Releases the transaction's locks, except for those that it had at a savepoint."""
+        for key, held in self._held.items():
+            held.uses = Counter(
+                {use: count for use, count in held.uses.items() if not use.is_xact or (key, use) in uses}
+            )
+        await self.release_unused()
 
     async def release(self, is_xact: bool) -> None:
         """Releases the transaction's locks if `is_xact`, and otherwise the session's. A lock that is held in both ways

@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
+from itertools import takewhile
 from sys import getsizeof
 from typing import Any, NamedTuple
 
@@ -26,7 +28,7 @@ from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.base.users import UserState
-from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
+from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks, TransactionUses
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from nodes.gateway.sessions.store.requests import Requester, decoded, priority_in, with_decoded_results
 from nodes.gateway.sessions.store.unfetched import UnfetchedPortals
@@ -44,8 +46,8 @@ from txstore.protocol.frames import MAX_CLIENT_BYTES
 from txstore.protocol.relay import ReadCatalogs
 from txstore.protocol.requests import Isolation, Reply, Request, Result, Statement
 
-MAX_SAVEPOINTS = 1_000
-SAVEPOINT_BYTES = 1_000  # without its settings
+SAVEPOINT_BYTES = 1_000  # without its settings and its advisory locks
+LOCK_USE_BYTES = 200
 # A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
 LOCK_WAIT_GRACE_MS = 200
 COMMIT_COMMAND = SqlCommand("", 0, CommandKind.WRITE, "COMMIT")  # stands for the statements that a commit adds
@@ -79,6 +81,7 @@ class Savepoint:
     name: str
     settings: SavedSettings
     notify_actions: int
+    advisory_locks: TransactionUses
     memory: Any  # while this object exists, the savepoint counts against the user's memory
     number: int = -1
     created_at: int = field(default_factory=time.monotonic_ns)
@@ -337,8 +340,8 @@ class Transactions:
         """
         wait_ms = self.settings.request_timeout_ms + LOCK_WAIT_GRACE_MS
         statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
-        if unsent := [savepoint for savepoint in block.savepoints if savepoint.number < 0]:
-            number = max([savepoint.number for savepoint in block.savepoints]) + 1
+        if unsent := list(takewhile(lambda savepoint: savepoint.number < 0, reversed(block.savepoints))):
+            number = len(block.savepoints) - len(unsent)  # the position of the first one
             txn.savepoint(str(number))
             for savepoint in unsent:
                 savepoint.number = number
@@ -503,12 +506,16 @@ class Transactions:
         return self.interrupts.wait(ended, lambda error: txn.interrupt_commit())
 
     async def fail(self) -> None:
-        """Marks the block as failed. It loses its locks at once, unless it can still go back to a savepoint."""
-        if self.block is not None:
-            self.block.is_failed = True
-            if not self.block.savepoints:
-                self._end(self.block)
-                await self.locks.release(is_xact=True)
+        """Marks the block as failed. As in PostgreSQL, it loses at once the locks since its last savepoint, or all."""
+        if (block := self.block) is None:
+            return
+        block.is_failed = True
+        if not block.savepoints:
+            self._end(block)
+            await self.locks.release(is_xact=True)
+        elif block.txn is None or not block.txn.is_busy:  # a step that has timed out is still running
+            with suppress(StoreError):  # ROLLBACK TO reports that the transaction has ended
+                await self._undo_since(block, block.savepoints[-1])
 
     def roll_back(self) -> None:
         """Ends the block, if there is one, and undoes its writes and its settings."""
@@ -531,17 +538,16 @@ class Transactions:
     def save(self, name: str) -> None:
         """Runs SAVEPOINT. The store learns of the savepoint only when a statement follows."""
         block = self._explicit("SAVEPOINT")
-        if len(block.savepoints) >= MAX_SAVEPOINTS:
-            raise TooLarge(f"a transaction has at most {MAX_SAVEPOINTS} savepoints: release some")
         # Savepoints share their settings while these are unchanged, so only changed ones count as memory.
         settings = block.savepoints[-1].settings if block.savepoints else block.settings
-        size = SAVEPOINT_BYTES
+        advisory_locks = self.locks.transaction_uses()
+        size = SAVEPOINT_BYTES + LOCK_USE_BYTES * len(advisory_locks)
         if settings != self.settings.saved():
             settings = self.settings.saved()
             size += sum([getsizeof(part) + sum(map(getsizeof, [*part, *part.values()])) for part in settings])
         self.user.check_memory_limit(size)
         memory = self.user.hold_while_referenced(size)
-        block.savepoints.append(Savepoint(name, settings, len(block.notify_actions), memory))
+        block.savepoints.append(Savepoint(name, settings, len(block.notify_actions), advisory_locks, memory))
 
     def release(self, name: str) -> None:
         """Runs RELEASE SAVEPOINT, which needs no message to the store."""
@@ -559,14 +565,24 @@ class Transactions:
             raise block.abort_reason
         savepoint = block.savepoints[-1]
         self.settings.restore(savepoint.settings)
-        if block.txn is not None and savepoint.number >= 0:
-            block.txn.roll_back_to(str(savepoint.number))
-            self.write_count += 1
+        await self._undo_since(block, savepoint)
         del block.notify_actions[savepoint.notify_actions :]
         if block.unfetched is not None:
             block.unfetched.roll_back_to(savepoint.created_at)
         block.is_failed = False
         return savepoint.created_at
+
+    async def _undo_since(self, block: TransactionBlock, savepoint: Savepoint) -> None:
+        """Undoes the writes since a savepoint, and releases the locks: first those on rows, and then the advisory ones,
+        whose next holder may want these rows.
+        """
+        if (txn := block.txn) is not None and savepoint.number >= 0:
+            txn.roll_back_to(str(savepoint.number))
+            self.write_count += 1
+            released: Future[Any] = Future()
+            txn.release_since(str(savepoint.number), self.locks.claims, released.resolve)
+            await released
+        await self.locks.roll_back_to(savepoint.advisory_locks)
 
     def _explicit(self, command: str) -> TransactionBlock:
         """Returns the block, which BEGIN must have opened for this `command`."""

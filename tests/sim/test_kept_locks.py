@@ -1,0 +1,283 @@
+"""Below SERIALIZABLE, a statement keeps only the locks that PostgreSQL would, and waits only where that would."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from nodes.core.txn.gateway.session import LISTED_SAVEPOINTS
+from nodes.core.txn.messages import Execute, StepResponse
+from nodes.core.txn.participant import spilling
+from tests.sim.env.timeline import MS
+from tests.sim.lockstep import LockstepCluster, lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer, SimSession
+
+pytestmark = pytest.mark.slow
+
+SCHEMA = (
+    "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE, n int)",
+    "INSERT INTO t SELECT n, n, 0 FROM generate_series(1, 6) n",
+    "CREATE TABLE plain (id int PRIMARY KEY, n int)",
+    "INSERT INTO plain SELECT id, 0 FROM t",
+    "CREATE TABLE child (id int PRIMARY KEY, parent int REFERENCES t, n int)",
+    "INSERT INTO child VALUES (1, 1, 0)",
+    "CREATE TABLE part (id int PRIMARY KEY, parent int REFERENCES t ON DELETE CASCADE, n int)",
+    "INSERT INTO part VALUES (2, 2, 0), (3, 3, 0)",
+    roles_sql(),
+    "GRANT ALL ON t, plain, child, part TO app",
+    "GRANT CREATE ON SCHEMA public TO app",
+)
+ADD = "UPDATE t SET n = n + 1 WHERE id = {}".format
+
+
+class Stage:
+    """Has three sessions on different nodes. `a` and `b` are in transaction blocks, and `c` is not."""
+
+    def __init__(self, cluster: LockstepCluster) -> None:
+        self.cluster = cluster
+        self.a, self.b, self.c = [SimServer(cluster, node).connect() for node in (1, 2, 3)]
+        for session in (self.a, self.b):
+            session.run("BEGIN")
+
+    def waits(self, session: SimSession, sql: str) -> bool:
+        session.send(sql)
+        self.cluster.run(200 * MS)
+        return not session.has_answered
+
+    def at_once(self, session: SimSession, sql: str) -> list[Any]:
+        assert not self.waits(session, sql), sql
+        return session.answers()
+
+    def locked(self, table: str = "t") -> list[int]:
+        """Returns the ids of the rows that somebody has locked."""
+        *rows, _ = self.c.run(f"SELECT id FROM {table} ORDER BY id")
+        probes = {int(id): f"SELECT FROM {table} WHERE id = {id} FOR UPDATE NOWAIT" for (id,) in rows}
+        return [id for id, sql in probes.items() if self.c.run(sql) == ["55P03"]]
+
+
+@contextmanager
+def staged() -> Iterator[Stage]:
+    with lockstep(*SCHEMA) as cluster:
+        yield Stage(cluster)
+
+
+# -- savepoints
+
+
+def test_rollback_to_gives_back_the_locks_since_its_savepoint() -> None:
+    with staged() as stage:
+        stage.cluster.doubled = (Execute, StepResponse)
+        a = stage.a
+        a.run(f"{ADD(1)}; SELECT FROM t WHERE id = 2 FOR SHARE; SAVEPOINT outer_one; {ADD(2)}; {ADD(3)}")
+        a.run("SAVEPOINT inner_one; DELETE FROM t WHERE id = 4; INSERT INTO t VALUES (7, 7, 0); LOCK plain")
+        assert stage.waits(stage.b, "INSERT INTO t VALUES (8, 7, 0)")
+        a.run("ROLLBACK TO inner_one")
+        assert stage.b.answers() == ["INSERT 0 1"]
+        stage.b.run("ROLLBACK")
+        assert (stage.locked(), stage.locked("plain")) == ([1, 2, 3], [])
+        a.run(f"{ADD(5)}; ROLLBACK TO outer_one")
+        assert stage.locked() == [1, 2]
+        assert stage.at_once(stage.c, "SELECT id FROM t WHERE id = 2 FOR SHARE") == [["2"], "SELECT 1"]
+        assert a.run("COMMIT; SELECT id FROM t WHERE n > 0") == ["COMMIT", ["1"], "SELECT 1"]
+
+
+def test_an_error_gives_back_the_locks_since_the_last_savepoint() -> None:
+    with staged() as stage:
+        stage.a.run(f"{ADD(1)}; SELECT pg_advisory_xact_lock(1); SAVEPOINT s; {ADD(2)}")
+        stage.a.run("SELECT pg_advisory_xact_lock(1), pg_advisory_xact_lock(2), pg_advisory_lock(3)")
+        assert stage.a.run("INSERT INTO t VALUES (3, 9, 0)") == ["23505"]
+        assert stage.locked() == [1]
+        tries = stage.c.run("SELECT pg_try_advisory_xact_lock(key) FROM generate_series(1, 3) key")
+        assert tries == [["f"], ["t"], ["f"], "SELECT 3"]
+
+
+def test_serializable_keeps_the_locks_of_all_that_it_has_seen() -> None:
+    with staged() as stage:
+        stage.a.run("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; SAVEPOINT s; SELECT n FROM t WHERE id = 1")
+        stage.a.run("ROLLBACK TO s; INSERT INTO t VALUES (2, 9, 0) ON CONFLICT DO NOTHING")
+        stage.a.run("UPDATE t SET n = 1 WHERE id = 3 AND n = 7")
+        assert stage.locked() == [1, 2, 3]
+
+
+def test_rollback_to_keeps_the_locks_of_spilled_rows() -> None:
+    with staged() as stage, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(spilling, "MAX_BUFFERED_ROWS", 10)
+        patch.setattr(spilling, "KEPT_ROWS", 2)
+        fill = "INSERT INTO plain SELECT n, 1 FROM generate_series({}, {}) n".format
+        stage.a.run(f"{fill(10, 19)}; SAVEPOINT s; {ADD(1)}; {fill(20, 99)}; {fill(100, 110)}; ROLLBACK TO s")
+        assert stage.locked() == []
+        assert stage.waits(stage.b, "INSERT INTO plain VALUES (10, 0)")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["23505"]
+        assert stage.c.run("SELECT sum(n) FROM plain") == [["10"], "SELECT 1"]
+
+
+def test_a_sequence_keeps_the_values_that_were_drawn_under_an_undone_change() -> None:
+    with staged() as stage:
+        stage.c.run("CREATE SEQUENCE s")
+        assert stage.a.run("SAVEPOINT p; ALTER SEQUENCE s CACHE 1; ROLLBACK TO p; SELECT nextval('s')")[-2] == ["1"]
+        stage.c.send("SELECT nextval('s')")
+        stage.cluster.run(200 * MS)
+        stage.a.run("COMMIT")
+        assert stage.c.answers() == [["2"], "SELECT 1"]
+
+
+def test_a_new_leader_ends_the_transaction_at_its_rollback_to() -> None:
+    with staged() as stage:
+        stage.a.run("UPDATE plain SET n = 1; SAVEPOINT s; UPDATE t SET n = 1")
+        stage.cluster.crash(2, power=True)
+        stage.cluster.run_until(lambda: stage.cluster.leader_of("s1"))
+        assert stage.a.run("ROLLBACK TO s") == ["40001"]
+        assert stage.a.run("COMMIT") == ["ROLLBACK"]
+        assert stage.c.run("UPDATE plain SET n = 2 WHERE n = 0") == ["UPDATE 6"]
+
+
+def test_savepoints_do_not_add_up_to_a_limit() -> None:
+    count = 101 + LISTED_SAVEPOINTS
+    with staged() as stage:
+        a = stage.a
+        for number in range(count):
+            a.run(f"SAVEPOINT s{number}; UPDATE plain SET n = -1 WHERE id = 1; ROLLBACK TO s{number}")
+            assert a.run("UPDATE plain SET n = n + 1 WHERE id = 1") == ["UPDATE 1"]
+        assert a.run("SAVEPOINT empty; " * 1_000) == ["SAVEPOINT"] * 1_000
+        for number in (count - 1, 50, 3):
+            assert a.run(f"ROLLBACK TO s{number}; SELECT max(n) FROM plain") == ["ROLLBACK", [str(number)], "SELECT 1"]
+        assert a.run("COMMIT; SELECT max(n) FROM plain") == ["COMMIT", ["3"], "SELECT 1"]
+
+
+# -- writes that change nothing
+
+
+@pytest.mark.parametrize(
+    "rows",
+    ["VALUES (1, 11, 0), (12, 2, 0), (7, 7, 0)", "SELECT unnest('{1,12,7}'::int[]), unnest('{11,2,7}'::int[]), 0"],
+)
+def test_a_skipped_insert_keeps_no_lock(rows: str) -> None:
+    with staged() as stage:
+        assert stage.a.run(f"INSERT INTO t {rows} ON CONFLICT DO NOTHING") == ["INSERT 0 1"]
+        assert stage.locked() == []
+        assert stage.at_once(stage.c, "INSERT INTO t VALUES (12, 11, 0)") == ["INSERT 0 1"]
+        assert stage.waits(stage.b, "INSERT INTO t VALUES (8, 7, 0)")
+
+
+def test_a_skipped_row_stays_locked_as_the_parent_of_a_new_one() -> None:
+    with staged() as stage:
+        stage.c.run("CREATE TABLE tree (id int PRIMARY KEY, up int REFERENCES tree); INSERT INTO tree VALUES (1), (2)")
+        assert stage.a.run("INSERT INTO tree VALUES (1, NULL), (2, NULL), (3, 1) ON CONFLICT DO NOTHING") == [
+            "INSERT 0 1"
+        ]
+        assert stage.locked("tree") == [1]
+        assert stage.at_once(stage.c, "UPDATE tree SET up = 2 WHERE id = 1") == ["UPDATE 1"]
+
+
+def test_an_upsert_locks_the_row_that_it_does_not_update() -> None:
+    with staged() as stage:
+        assert stage.a.run("INSERT INTO t VALUES (1) ON CONFLICT (id) DO UPDATE SET n = 1 WHERE false") == [
+            "INSERT 0 0"
+        ]
+        assert stage.locked() == [1]
+
+
+def test_a_search_keeps_no_lock_on_a_row_that_is_gone_after_its_wait() -> None:
+    with staged() as stage:
+        stage.a.run("DELETE FROM plain WHERE id = 1")
+        assert stage.waits(stage.b, "UPDATE plain SET n = 1 WHERE id + 0 < 3")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["UPDATE 1"]
+        assert stage.at_once(stage.c, "INSERT INTO plain VALUES (1, 0)") == ["INSERT 0 1"]
+        assert stage.locked("plain") == [2]
+
+
+# -- waits
+
+
+@pytest.mark.parametrize("table", ["plain", "t"])
+def test_a_condition_that_the_committed_row_fails_waits_for_nobody(table: str) -> None:
+    with staged() as stage:
+        stage.a.run(f"UPDATE {table} SET n = 1 WHERE id = 1; INSERT INTO {table} (id, n) VALUES (7, 1)")
+        for session in (stage.b, stage.c):
+            for condition in ("id = 1 AND n = 1", "id IN (1, 2) AND n = 1", "id = 7"):
+                assert stage.at_once(session, f"UPDATE {table} SET n = 2 WHERE {condition}") == ["UPDATE 0"]
+                assert stage.at_once(session, f"DELETE FROM {table} WHERE {condition}") == ["DELETE 0"]
+                assert stage.at_once(session, f"SELECT FROM {table} WHERE {condition} FOR UPDATE NOWAIT") == [
+                    "SELECT 0"
+                ]
+        assert stage.waits(stage.c, f"UPDATE {table} SET n = 2 WHERE id = 1 AND n = 0")
+
+
+def test_a_duplicate_waits_only_for_a_writer_of_its_row() -> None:
+    with staged() as stage:
+        stage.a.run("SELECT FROM t WHERE id = 4 FOR UPDATE; DELETE FROM t WHERE id = 5")
+        assert stage.at_once(stage.b, "INSERT INTO t VALUES (4, 7, 0) ON CONFLICT DO NOTHING") == ["INSERT 0 0"]
+        assert stage.at_once(stage.c, "INSERT INTO t VALUES (4, 7, 0)") == ["23505"]
+        assert stage.waits(stage.b, "INSERT INTO t VALUES (5, 7, 0) ON CONFLICT DO NOTHING")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["INSERT 0 1"]
+
+
+def test_a_child_waits_only_for_a_committed_parent() -> None:
+    with staged() as stage:
+        stage.a.run("INSERT INTO t VALUES (7, 7, 0); SELECT FROM t WHERE id = 4 FOR UPDATE")
+        assert stage.at_once(stage.b, "INSERT INTO child VALUES (7, 7, 0)") == ["23503"]
+        assert stage.waits(stage.c, "INSERT INTO child VALUES (4, 4, 0)")
+
+
+def test_a_shared_lock_passes_those_who_wait_for_its_fellows() -> None:
+    with staged() as stage:
+        stage.a.run("SELECT FROM t WHERE id = 4 FOR SHARE")
+        assert stage.waits(stage.b, "DELETE FROM t WHERE id = 4")
+        for mode in ("FOR SHARE", "FOR SHARE NOWAIT", "FOR SHARE SKIP LOCKED"):
+            assert stage.at_once(stage.c, f"SELECT id FROM t WHERE id = 4 {mode}") == [["4"], "SELECT 1"]
+        assert stage.at_once(stage.c, "INSERT INTO child VALUES (4, 4, 0)") == ["INSERT 0 1"]
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["23503"]
+
+
+@pytest.mark.parametrize("change", ["code = 9 WHERE id = 4", "code = 9 WHERE code = 4"])
+def test_for_key_share_holds_off_only_a_change_of_a_key(change: str) -> None:
+    with staged() as stage:
+        stage.a.run("SELECT FROM t WHERE id = 4 FOR KEY SHARE")
+        assert stage.at_once(stage.c, ADD(4)) == ["UPDATE 1"]
+        assert stage.waits(stage.b, f"UPDATE t SET {change}")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["UPDATE 1"]
+        assert stage.waits(stage.a, "SELECT id FROM t WHERE code = 4 FOR KEY SHARE")
+        stage.b.run("COMMIT")
+        assert stage.a.answers() == ["SELECT 0"]
+
+
+# -- foreign keys without an index
+
+
+def test_deleting_a_parent_leaves_the_other_children_alone() -> None:
+    with staged() as stage:
+        stage.a.run("UPDATE child SET n = 1; UPDATE part SET n = 1 WHERE id = 3")
+        assert stage.at_once(stage.b, "DELETE FROM t WHERE id = 2") == ["DELETE 1"]
+        assert stage.at_once(stage.c, "DELETE FROM t WHERE id = 1") == ["23503"]
+        for table in ("child", "part"):
+            assert stage.at_once(stage.c, f"INSERT INTO {table} VALUES (4, 4, 0)") == ["INSERT 0 1"]
+        assert stage.locked("part") == [2, 3]
+
+
+@pytest.mark.parametrize("row", ["id = 3", "code = 3"])
+def test_a_cascade_reaches_a_child_that_commits_while_it_waits(row: str) -> None:
+    with staged() as stage:
+        stage.a.run("INSERT INTO part VALUES (4, 3, 0)")
+        assert stage.waits(stage.b, f"DELETE FROM t WHERE {row}")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == ["DELETE 1"]
+        assert stage.b.run("COMMIT; SELECT id FROM part") == ["COMMIT", ["2"], "SELECT 1"]
+
+
+@pytest.mark.parametrize(
+    ("change", "answer"), [("UPDATE child SET id = 9", "23503"), ("DELETE FROM child", "DELETE 1")]
+)
+def test_deleting_a_parent_follows_a_child_that_leaves_its_key(change: str, answer: str) -> None:
+    with staged() as stage:
+        stage.a.run(change)
+        assert stage.waits(stage.b, "DELETE FROM t WHERE id = 1")
+        stage.a.run("COMMIT")
+        assert stage.b.answers() == [answer]
