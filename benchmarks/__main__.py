@@ -28,6 +28,7 @@ from benchmarks import (
     against,
     applications,
     atomic,
+    bulk_writes,
     contended,
     drivers,
     footprint,
@@ -108,6 +109,7 @@ METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
 WORKLOADS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     **{name: partial(applications.measure, name) for name in applications.NAMES},
     "shapes": shapes.measure,
+    "bulk-writes": bulk_writes.measure,
 }
 NAMES = [*WORKLOADS, *SUBJECTS, *METRICS]
 # The key says whether the subject's nodes are compiled. Peers have None.
@@ -256,6 +258,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--multiplexed", action="store_true", help="our clients share connections")
     parser.add_argument("--assert", dest="enforce", action=argparse.BooleanOptionalAction, default=True)
     shapes.add_options(parser)
+    bulk_writes.add_options(parser)
     # The applications and the shapes have commands of their own, in which these are options.
     parser.set_defaults(commit=None, keep=None, peer_only=False, checks_rows=True, tours=applications.TOURS, flows="")
     return parser.parse_args()

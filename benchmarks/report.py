@@ -85,6 +85,7 @@ LIMIT_TARGETS = (
     LimitTarget("shop", "pgbench_init", 8.0, "x", "pgbench -i, over PostgreSQL's time"),
     LimitTarget("large-tables", "first_ratio", 5.0, "x", "a first large query, over PostgreSQL's COPY of its table"),
     LimitTarget("large-tables", "repeated_ratio", 3.0, "x", "a repeated large query, over PostgreSQL's time"),
+    LimitTarget("bulk-writes", "stall_s", 1.0, "s", "the longest stall of a short writer beside a bulk write"),
     LimitTarget("connections", "idle_kb", 100.0, "kB", "an idle connection to the SQL server"),
 )
 BASELINES = {each.subject: each.baseline for each in RATIO_TARGETS} | {

@@ -80,7 +80,7 @@ def test_a_figure_is_evaluated_by_its_worst_round() -> None:
         ("pretix", "repeated_median"): 3, ("pretix", "failed"): 0, ("pretix", "plan_hits"): 99,
         ("pretix", "rows_within"): 98, ("wagtail", "failed"): 0, ("wagtail", "plan_hits"): 99,
         ("wagtail", "rows_within"): 98, ("shapes", "mean"): 3, ("shapes", "worst"): 10, ("shapes", "rows_within"): 100,
-        ("shapes", "failed"): 0,
+        ("shapes", "failed"): 0, ("bulk-writes", "stall_s"): 1,
     }  # fmt: skip
     for (subject, figure), target in targets.items():
         blank = {other: limit for (of, other), limit in targets.items() if of == subject}
@@ -120,7 +120,8 @@ def test_every_subject_runs_and_its_result_is_kept(tmp_path: Path, part: int) ->
 @pytest.mark.alone
 def test_figures_of_a_cluster_are_kept(tmp_path: Path) -> None:
     few_shapes = ["--kinds", "small subquery|duplicate|rollback", "--runs", "1"]
-    saved, output = smoke_run(tmp_path / "bench.json", "--pairs", "0", *few_shapes, "--only", "shapes", *METRICS)
+    only = ["--bulk-rows", "2000", "--only", "shapes", "bulk-writes", *METRICS]
+    saved, output = smoke_run(tmp_path / "bench.json", "--pairs", "0", *few_shapes, *only)
     assert "There were 0 failures or differences." in output
     assert output.index("| pgbench TPC-B, prepared") < output.index("round 1"), "the shop comes first"
     assert len(saved["verdicts"]) == sum(target.subject not in applications.NAMES for target in report.LIMIT_TARGETS)
