@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -71,10 +72,8 @@ def cancel_update(connection: Connection, after_s: float) -> None:
     timer = threading.Timer(after_s, connection.cancel)
     connection.execute("BEGIN")
     timer.start()
-    try:
+    with suppress(psycopg.errors.QueryCanceled):
         connection.execute("UPDATE items SET n = n + 1 WHERE id > 0")
-    except psycopg.errors.QueryCanceled:
-        pass
     timer.cancel()
     timer.join()
     connection.execute("ROLLBACK")

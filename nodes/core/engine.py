@@ -104,16 +104,17 @@ class Watermarks(msgspec.Struct, array_like=True, frozen=True):
 class SpillInfo:
     """Describes the uncommitted writes that one transaction has moved into the store.
 
-    It has `count` spills that are neither committed nor undone. They change only these `tables`. The spills whose
-    numbers are in `ddl` are schema changes.
+    It has `count` spills that are neither committed, undone nor discarded. They change only these `tables`. The spills
+    whose numbers are in `ddl` are schema changes. `rows` has the table and the timestamp of each other one, by number.
     """
 
-    __slots__ = ("count", "ddl", "tables")
+    __slots__ = ("count", "ddl", "rows", "tables")
 
     def __init__(self, count: int) -> None:
         self.count = count
         self.tables: set[int] = set()
         self.ddl: set[int] = set()
+        self.rows: dict[int, tuple[int, int]] = {}
 
 
 class StoreSnapshot(Protocol):
@@ -315,7 +316,7 @@ class Evaluator(Protocol):
         """Returns whether the table has so few rows that a scan costs less than asking a worker."""
 
     def read_timestamp(self, table: int, ts: int) -> int:
-        """Returns the timestamp at which a snapshot at `ts` must read the table's versions.
+        """Returns the timestamp up to which a snapshot at `ts` sees every change of the table.
 
         That is `ts`, unless the table had spills then that were not committed yet. It is then just before the first of
         them.
@@ -328,7 +329,7 @@ class Evaluator(Protocol):
         """
 
     def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
-        """Returns whether the rows with this key prefix have changed since `ts`, which comes from `read_timestamp`.
+        """Returns whether the rows with this key prefix were changed by a commit after `ts`.
 
         Also returns True if they have too many versions to compare.
         """
@@ -416,11 +417,30 @@ class Engine(Store, Evaluator, Protocol):
     def undo_spill(self, txn: bytes, number: int) -> None:
         """Undoes the transaction's newest spill."""
 
+    def discard_spills(self, txn: bytes, kept: int) -> None:
+        """Gives up the transaction's spills after the first `kept`, all of which have rows. They stay in the store
+        until they are purged, and no snapshot ever sees them.
+        """
+
+    def purge_spill(self, table: int, ts: int) -> None:
+        """Purges all keys of the discarded spill at `ts`, which is then gone."""
+
+    def purge_rows(self, table: int, keys: Sequence[Sequence[Any]]) -> None:
+        """Removes the discarded versions of these keys, and makes the versions before them current again."""
+
+    def discarded(self) -> list[tuple[int, int]]:
+        """Returns the table and the timestamp of each discarded spill, oldest first."""
+
+    def discarded_keys(self, table: int, prefixes: Sequence[Sequence[Any]]) -> list[list[Any]] | None:
+        """Returns the keys under these prefixes that have discarded versions, or None if a prefix has too many rows to
+        search them.
+        """
+
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
         """Shows the transaction's spills to all snapshots from `commit_ts` on."""
 
     def spilled(self) -> dict[bytes, SpillInfo]:
-        """Returns the spills that are neither committed nor undone, by transaction id."""
+        """Returns the spills that are neither committed, undone nor discarded, by transaction id."""
 
     # -- garbage collection
     def collect_garbage(self, limit: int) -> bool:

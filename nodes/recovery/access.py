@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, cast
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.txn.entries import CommitTxn, PrepareTxn, Spill, UndoSpill
+from nodes.core.txn.entries import CommitTxn, DiscardSpills, PrepareTxn, Spill, UndoSpill
 from nodes.sql import keys
 from nodes.sql.databases import all_databases, database_def, find_database
 from nodes.sql.images import Image
@@ -52,6 +52,8 @@ def final_entries(log: Iterable[Any]) -> Iterator[PrepareTxn | CommitTxn | Spill
             spills[entry.txn][entry.number] = entry
         elif isinstance(entry, UndoSpill):
             spills[entry.txn].pop(entry.number, None)
+        elif isinstance(entry, DiscardSpills):
+            spills[entry.txn] = {number: spill for number, spill in spills[entry.txn].items() if number <= entry.kept}
         elif isinstance(entry, PrepareTxn | CommitTxn):
             yield from spills.pop(entry.txn, {}).values()
             yield entry

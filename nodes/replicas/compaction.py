@@ -99,7 +99,7 @@ class Compaction:
         The sync runs in a thread. Without it, SQLite would checkpoint those many pages on the event loop (measured: 80
         ms for each shard, and all shards at about the same time).
         """
-        if not isinstance(group.machine, Shard) or not group.machine.state.spilled:
+        if not isinstance(group.machine, Shard) or not (group.machine.state.spilled or group.machine.state.discarded):
             return False
         return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= CHECK_TICKS
 

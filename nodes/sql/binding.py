@@ -47,6 +47,7 @@ from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreErro
 from txstore.protocol.limits import MAX_PARAMETERS
 from txstore.protocol.requests import Column, Description, Params, TimeSettings, Value
 
+IS_SEEN = "is_seen"  # an SQL function of the shards; see `version_conditions`
 MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks a shorter key prefix, or the whole table, instead
 MAX_KEY_COMBINATIONS = 100  # the same limit for combinations of several lists, where a short text can name many keys
 MAX_KEY_BYTES = 2_000  # such a key fits in an index of PostgreSQL; a longer one only if it can be compressed
@@ -61,12 +62,22 @@ def column_list(table: TableDef) -> str:
     return ", ".join([column.sql for column in table.columns])
 
 
+def version_conditions(ts: str) -> tuple[str, str]:
+    """Returns the conditions that a snapshot sees a current version, and that it sees one in the history.
+
+    `ts` is the SQL for its timestamp. A shard passes an earlier one if the table has rows of a large transaction that
+    the snapshot must not see, and IS_SEEN then decides about the later changes (nodes/storage/sqlite/visibility.py).
+    """
+    has_begun = f"(_ts <= {ts} OR {IS_SEEN}(_ts))"
+    return has_begun, f"_end > {ts} AND {has_begun} AND NOT {IS_SEEN}(_end)"
+
+
 def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     """Returns a subquery for the table as of the timestamp in parameter `?ts_parameter`."""
     columns = column_list(table)
-    ts = f"?{ts_parameter}"
-    current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
-    history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
+    is_current, was_current = version_conditions(f"?{ts_parameter}")
+    current = f"SELECT {columns} FROM {table.physical} WHERE {is_current}"
+    history = f"SELECT {columns} FROM {table.physical}__history WHERE {was_current}"
     return f"({current} UNION ALL {history})"
 
 
@@ -328,8 +339,7 @@ class SearchBinder:
     ) -> Fragment:
         sql = texts.current
         point = self.route.point
-        snapshot = texts.snapshot if row_locks is None else ""
-        # The three arguments after `snapshot` are the defaults of `ddl`, `catalog` and `expect_rows`.
+        # The three arguments after `texts.snapshot` are the defaults of `ddl`, `catalog` and `expect_rows`.
         fragment = Fragment(
             statement,
             sql,
@@ -337,7 +347,7 @@ class SearchBinder:
             self._tables,
             locks,
             self._writes,
-            snapshot,
+            texts.snapshot,
             None,
             -1,
             -1,

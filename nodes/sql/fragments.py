@@ -100,11 +100,18 @@ class Fragment(msgspec.Struct, array_like=True):
     # If the entries of an index do not keep their values, this has the texts for such an error (gather/duplicates.py).
     shown_values: dict[bytes, str] | None = None
     shows_row_key: bool = False  # such an error may show the primary key of the row to which an entry points
+    # A leader sets this when it runs the `snapshot_sql` in a transaction, which sees its own spills beside `read_ts`.
+    reader: bytes = b""
 
     @property
     def is_insert(self) -> bool:
         """Returns whether this is an INSERT, which is the only write by key that has no WHERE clause."""
         return self.writes and self.point and self.condition[0] == self.condition[1]
+
+    @property
+    def can_read_snapshot(self) -> bool:
+        """Returns whether it only reads a table, and has the SQL to do that as of a timestamp."""
+        return bool(self.sql and self.snapshot_sql and self.tables) and not self.writes
 
     def locked_keys(self, table: int) -> list[bytes]:
         """Returns the encoded keys and key prefixes under which it may use rows of the table. b"" stands for all."""

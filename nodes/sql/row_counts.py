@@ -3,7 +3,7 @@
 SQLite counts only the rows of full scans, so the shards estimate the others (`ShardRows.scanned`). An exact count costs
 a call for each row, which only a second run for EXPLAIN pays:
 
-    SELECT rows_counted(), (SELECT count(*) FROM (… FROM t WHERE count_row(_ts) AND _ts <= ?3 …)), rows_counted()
+    SELECT rows_counted(), (SELECT count(*) FROM (… FROM t WHERE count_row(_ts) AND (_ts <= ?3 …)), rows_counted()
 
 SQLite tests the conditions of a row in the order in which they are written, so the call precedes all filters.
 """
@@ -21,7 +21,7 @@ from nodes.sql.pushdown.expressions import last_parameter
 from nodes.sql.schema import TableDef
 from nodes.sql.values.functions import COUNT_ROW, ROWS_COUNTED
 
-_VERSIONS = re.compile(r"(?<= WHERE )(?=_ts <= \?)")  # as `snapshot_of` in binding.py writes it
+_VERSIONS = re.compile(r"(?<= WHERE )(?=\(_ts <= \?|_end > \?)")  # as `snapshot_of` in binding.py writes it
 
 
 def search_of_write(write: Fragment, table: TableDef) -> Fragment:

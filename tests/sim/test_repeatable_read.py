@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
+from nodes.core.txn.participant import spilling
 from tests.sim.family import ADD, SUM, Family
 from tests.sim.scripting import SqlTransaction
 from tests.sim.workloads.repeatable_read import RepeatableReadWorkload
@@ -15,7 +17,8 @@ from txstore.errors import StoreError
 from txstore.protocol.messages import TxnOp
 from txstore.protocol.requests import Isolation
 
-SPILLED_ROWS = "INSERT INTO big SELECT generate_series(100, 2099)"  # under LOCK TABLE, each shard spills these
+SPILLED_ROWS = "INSERT INTO big SELECT generate_series(100, 2099)"
+FEW_BUFFERED_ROWS = patch.object(spilling, "MAX_BUFFERED_ROWS", 100)  # so that each shard spills those
 
 
 @pytest.fixture
@@ -106,6 +109,7 @@ def test_a_waiting_update_goes_on_if_the_holder_rolls_back(stage: Family) -> Non
     assert stage.rows(SUM) == [[1]]
 
 
+@FEW_BUFFERED_ROWS
 def test_rows_that_were_spilled_before_the_snapshot_count_from_their_commit(stage: Family) -> None:
     stage.rows("CREATE TABLE big (id INT PRIMARY KEY)")
     (loader,) = stage.transactions(1, Isolation.SERIALIZABLE)
@@ -118,15 +122,18 @@ def test_rows_that_were_spilled_before_the_snapshot_count_from_their_commit(stag
     assert txn.rows("DELETE FROM big WHERE id = 100 RETURNING id") == []
 
 
-@pytest.mark.parametrize("is_changed", [False, True])
-def test_its_own_spills_do_not_show_it_a_later_commit(stage: Family, is_changed: bool) -> None:
+@pytest.mark.parametrize(("is_changed", "is_altered"), [(False, True), (True, False), (True, True)])
+@FEW_BUFFERED_ROWS
+def test_its_own_spills_do_not_show_it_a_later_commit(stage: Family, is_changed: bool, is_altered: bool) -> None:
     stage.rows("CREATE TABLE big (id INT PRIMARY KEY)")
     txn = with_snapshot(stage)
     if is_changed:
         stage.rows("INSERT INTO big VALUES (1)")
     txn.rows("LOCK big")
     txn.rows(SPILLED_ROWS)
-    if is_changed:
+    if is_altered:
+        txn.rows("ALTER TABLE big ADD note TEXT")
+    if is_changed and is_altered:
         assert sqlstate_of(txn, "SELECT count(*) FROM big") == "40001"
     else:
         assert txn.rows("SELECT count(*) FROM big") == [[2000]]

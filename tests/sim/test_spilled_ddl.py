@@ -94,7 +94,8 @@ def test_a_rollback_on_a_full_disk_waits_for_room_and_keeps_its_locks() -> None:
         stores.has_space = lambda: False
         shard.receive(Outcome(TXN, False, 0, "c1"), execute(YOUNGER, select(1)))
         try:
-            shard.undo()
+            shard.advance(5)
+            shard.drain()
         except StoreBlocked as error:
             raise AssertionError("the process would exit") from error
         assert shard.locks.is_waiting(YOUNGER)

@@ -110,12 +110,39 @@ class UndoSpill(msgspec.Struct, array_like=True, tag=51):
     number: int
 
 
+class DiscardSpills(msgspec.Struct, array_like=True, tag=53):
+    """Gives up the transaction's spills after the first `kept`, and leaves their rows to be purged. None of them is a
+    schema change.
+    """
+
+    txn: bytes
+    kept: int
+
+
+class PurgeSpill(msgspec.Struct, array_like=True, tag=54):
+    """Removes what is left of the discarded spill at `ts` (participant/purging.py)."""
+
+    table: int
+    ts: int
+
+
+class PurgeRows(msgspec.Struct, array_like=True, tag=55):
+    """Removes the discarded versions of these keys, because the transaction `txn` needs the rows."""
+
+    txn: bytes
+    table: int
+    keys: list[list[Any]]
+
+
+SpillEntry = Spill | UndoSpill | DiscardSpills | PurgeSpill | PurgeRows
+
+
 def is_spill(data: bytes) -> bool:
-    """Returns whether an encoded entry is a Spill or an UndoSpill, without decoding it.
+    """Returns whether an encoded entry installs or removes a spill's rows, without decoding it.
 
     Its first byte is MessagePack's array header, and the second is its tag.
     """
-    return len(data) > 1 and data[1] in (50, 51)
+    return len(data) > 1 and data[1] in (50, 51, 54, 55)
 
 
 # -- entries of coordinator logs
@@ -144,7 +171,7 @@ class ReserveTimestamps(msgspec.Struct, array_like=True, tag=46):
     until: int
 
 
-ShardEntry = PrepareTxn | UnprepareTxn | CommitTxn | EndTxn | AbortTxn | AdvanceWatermarks | Spill | UndoSpill
+ShardEntry = PrepareTxn | UnprepareTxn | CommitTxn | EndTxn | AbortTxn | AdvanceWatermarks | SpillEntry
 
 
 class ExpireDecisions(msgspec.Struct, array_like=True, tag=48):

@@ -76,7 +76,7 @@ def adapt_to_isolation(statement: Statement, bound: BoundStatement) -> bool:
 
 def _is_plain_read(bound: BoundStatement) -> bool:
     """Returns whether the shards can run all fragments of the statement at a snapshot."""
-    return all(fragment.snapshot_sql for fragment in bound.fragments.values())
+    return all(fragment.snapshot_sql and fragment.rows is None for fragment in bound.fragments.values())
 
 
 async def gathered(

@@ -15,7 +15,6 @@ from nodes.core.engine import CHILD_BASE_SLOT
 from nodes.sql import keys
 from nodes.sql.images import Image
 from nodes.sql.schema import TableDef
-from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.engine import SqliteEngine
 
 
@@ -50,7 +49,7 @@ class ChildEngine(SqliteEngine):
         own = self._own(images)
         layout = self._tables.layouts[images[0].table]
         super().install(own, ts)
-        self._step(lambda: spills.hide(self._main, layout, txn, number, own, ts))
+        self._hide(layout, txn, number, own, ts)
 
     def _own(self, images: Sequence[Image]) -> list[Image]:
         """Returns the row images (images.py) as this child must install them. It leaves out those of the other child's

@@ -24,13 +24,14 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import apsw
 import apsw.sqlite_extra
 
+from nodes.sql.binding import IS_SEEN
 from nodes.sql.sizes import COUNT_BYTES
 from nodes.sql.time_budget import BudgetExceeded, TimeBudget
 from nodes.sql.values import functions
@@ -45,6 +46,8 @@ USER_READ = USER_WRITE | apsw.SQLITE_PREPARE_NORMALIZE  # this flag has no effec
 PROGRESS_STEPS = 500
 
 STEPS_PER_ROW = 10  # in a typical search of a range of keys
+
+IS_UNDONE = "is_undone"  # an SQL function
 
 NO_TABLES: Sequence[tuple[int, int]] = ()  # the writable tables of a statement that only reads
 
@@ -140,11 +143,13 @@ class SqliteConnection:
 
     `db` is the apsw connection. `execute` runs the engine's own statements on a reused cursor, and `run` those of
     users. While `skips_checks` is set, potentially slow CHECK constraints are skipped, because the rows have already
-    passed them.
+    passed them. `is_seen` decides about the changes above the floor of the running snapshot (visibility.py).
+    While keys are purged, `undone` has the timestamps for which IS_UNDONE is true (spills.py).
     """
 
     __slots__ = (
         "_full_scan_rows", "counted_bytes", "cursor", "db", "execute", "skips_checks", "limit", "budget", "sandbox",
+        "is_seen", "undone",
     )  # fmt: skip
 
     def __init__(self, db: apsw.Connection, clock: Callable[[], float]) -> None:
@@ -165,10 +170,17 @@ class SqliteConnection:
         functions.register(db, self.budget, lambda: self.skips_checks)
         self.counted_bytes = 0  # what `_count_bytes` has added up for the current statement
         db.create_scalar_function(COUNT_BYTES, self._count_bytes, 2)
+        self.is_seen: Callable[[int], bool] | None = None
+        db.create_scalar_function(IS_SEEN, self._is_seen, 1)
+        self.undone: Container[int] = ()
+        db.create_scalar_function(IS_UNDONE, lambda *arguments: arguments[0] in self.undone, 1)
         self.sandbox = Sandbox(db, self.budget)
         self.cursor = db.cursor()
         self.execute = self.cursor.execute
         self.limit = db.limit
+
+    def _is_seen(self, *arguments: Any) -> bool:
+        return self.is_seen is not None and self.is_seen(arguments[0])
 
     def _count_bytes(self, *arguments: Any) -> bool:
         """Implements the SQL function that adds up the sizes of a statement's large rows (`byte_limit_sql` in

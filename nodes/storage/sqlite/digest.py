@@ -13,8 +13,9 @@ from collections.abc import Sequence
 import msgspec
 
 from nodes.core.engine import Digest, TableRange
+from nodes.sql.binding import version_conditions
 from nodes.storage.sqlite.connection import SqliteConnection
-from nodes.storage.sqlite.spills import read_timestamp
+from nodes.storage.sqlite.visibility import begin_snapshot, spills_after
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.quoting import quote
 
@@ -47,9 +48,8 @@ def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int)
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
         key_width = len(table.keys)
-        # This is earlier than `ts` if a large transaction had uncommitted rows in the table then (spills.py).
-        read_ts = read_timestamp(connection, table.table, ts)
-        for row in connection.execute(_rows_of(table), (read_ts, PART_ROWS - row_count, *table.after)):
+        floor = begin_snapshot(connection, [spills_after(connection, table.table, ts)], ts)
+        for row in connection.execute(_rows_of(table), (floor, PART_ROWS - row_count, *table.after)):
             encoded = _encode((table.table, row))
             hasher.update(encoded)
             row_count = row_count + 1
@@ -66,8 +66,9 @@ def _rows_of(table: TableRange) -> str:
     placeholders = ", ".join(f"?{number + 3}" for number in range(len(table.after)))
     after_key = f" AND ({keys}) > ({placeholders})" if placeholders else ""
     order = ", ".join(str(number + 1) for number in range(len(table.keys)))
+    is_current, was_current = version_conditions("?1")
     return (
-        f"SELECT {columns} FROM {quote(table.physical)} WHERE _ts <= ?1{after_key} UNION ALL "
-        f"SELECT {columns} FROM {quote(table.physical + '__history')} WHERE _ts <= ?1 AND ?1 < _end{after_key} "
+        f"SELECT {columns} FROM {quote(table.physical)} WHERE {is_current}{after_key} UNION ALL "
+        f"SELECT {columns} FROM {quote(table.physical + '__history')} WHERE {was_current}{after_key} "
         f"ORDER BY {order} LIMIT ?2"
     )

@@ -21,7 +21,7 @@ rolling back to a lasting savepoint rewrites every page changed since its creati
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,7 +34,7 @@ from nodes.sql.fragments import FeedScan, Fragment, ShardRows, has_only_ready_ro
 from nodes.sql.images import Image
 from nodes.sql.schema import UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.sql.time_budget import BudgetExceeded
-from nodes.storage.sqlite import reinserts, spills
+from nodes.storage.sqlite import reinserts, spills, visibility
 from nodes.storage.sqlite.connection import NO_TABLES, SqliteConnection
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import (
@@ -47,7 +47,7 @@ from nodes.storage.sqlite.errors import (
 )
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
-from nodes.storage.sqlite.layout import COMMITTED
+from nodes.storage.sqlite.layout import COMMITTED, Layout
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CATALOG_DDL,
@@ -61,7 +61,6 @@ from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, St
 
 MAX_IMAGES = 10_000  # the row changes of one evaluation
 SMALL_TABLE_ROWS = 200  # scanning this many rows costs less than asking a worker
-MAX_COMPARED_VERSIONS = 1_000  # `may_have_changed` looks at no more versions, because it runs on the event loop
 MAX_DIRTY_ROWS = 128  # rows; each may touch a few of the 600 pages that the cache holds
 
 # `engine_home_outcome` has the outcomes of the transactions whose commit group this shard is, and `engine_outcome` all
@@ -92,7 +91,7 @@ class SqliteEngine(SqliteStore):
     """
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
-        self._hidden: dict[int, list[tuple[int, int]]] = {}  # caches each table's hidden intervals (spills.py)
+        self._hidden: dict[int, visibility.TableSpills] = {}  # caches the spills of each table
         self._changes: list[PreUpdate] = []  # the row changes of the running evaluation
         self._dirty_rows = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
@@ -155,13 +154,16 @@ class SqliteEngine(SqliteStore):
 
     # -- changes since a snapshot
     def read_timestamp(self, table: int, ts: int) -> int:
+        return self._spills_in(table).floor(ts)
+
+    def _spills_in(self, table: int) -> visibility.TableSpills:
         if table not in self._hidden:
             try:
                 list(self._main.execute(READS_SCHEMA))
-                self._hidden[table] = spills.hidden_between(self._main, table, 0, UNCOMMITTED)
+                self._hidden[table] = visibility.spills_after(self._main, table, 0)
             except STORAGE_ERRORS as error:
                 raise storage_error(error, self.path) from error
-        return spills.before_hidden(self._hidden[table], ts)
+        return self._hidden[table]
 
     def last_change(self, table: int) -> int:
         definition = self.table(table)
@@ -175,18 +177,12 @@ class SqliteEngine(SqliteStore):
     def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
         if not self._tables.is_materialized(table):
             return False
-        definition = self._tables.layouts[table].table
-        columns = [definition.columns[position].sql for position in definition.primary_key[: len(prefix)]]
-        condition = " AND ".join([f"{column} = ?{number}" for number, column in enumerate(columns, 2)]) or "1"
-        # The rows differ if a current version began after `ts`, or if a version that `ts` saw has ended since.
-        begun = f"SELECT _ts > ?1 AS differs FROM {definition.physical} WHERE {condition}"
-        ended = f"SELECT _ts <= ?1 AND _end > ?1 FROM {definition.physical}__history WHERE {condition}"
-        if len(prefix) == len(definition.primary_key):
-            # A hot row has a long history, and only its last version up to `ts` matters.
-            ended = f"SELECT * FROM ({ended} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1)"
-        sql = f"SELECT max(differs), count(*) FROM ({begun} UNION ALL {ended} LIMIT {MAX_COMPARED_VERSIONS})"
-        ((differs, count),) = self._main.read(sql, (ts, *prefix))
-        return bool(differs) or count == MAX_COMPARED_VERSIONS
+        try:
+            return visibility.may_differ(
+                self._main, self._tables.layouts[table].table, self._spills_in(table), prefix, ts
+            )
+        except STORAGE_ERRORS as error:
+            raise storage_error(error, self.path) from error
 
     # -- apply
     def begin(self) -> None:
@@ -272,7 +268,15 @@ class SqliteEngine(SqliteStore):
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
         self.install(images, ts)
         layout = self._tables.layouts[images[0].table]
+        self._hide(layout, txn, number, images, ts)
+
+    def _hide(self, layout: Layout, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
+        """Records a spill that was just installed. The cache stays, because loading it takes longer with each spill."""
+        cached = self._hidden
         self._step(lambda: spills.hide(self._main, layout, txn, number, images, ts))
+        self._hidden = cached
+        if layout.table.id in cached:
+            cached[layout.table.id].add(txn, ts)
 
     def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
         self.define(change, UNCOMMITTED)
@@ -285,6 +289,39 @@ class SqliteEngine(SqliteStore):
 
         self._step(undo)
 
+    def discard_spills(self, txn: bytes, kept: int) -> None:
+        self._step(lambda: spills.discard(self._main, txn, kept))
+
+    def purge_spill(self, table: int, ts: int) -> None:
+        discarded = self._discarded_in(table)
+        self._step(lambda: spills.purge(self._main, table, self._tables.kept_layout(table), ts, discarded))
+
+    def purge_rows(self, table: int, keys: Sequence[Sequence[Any]]) -> None:
+        layout = self._tables.kept_layout(table)
+        discarded = self._discarded_in(table)
+        if layout is not None and discarded:
+            try:
+                spills.purge_keys(self._main, layout, keys, discarded)
+            except apsw.Error as error:
+                raise self._fail(error) from error
+
+    def discarded(self) -> list[tuple[int, int]]:
+        return spills.discarded(self._main)
+
+    def discarded_keys(self, table: int, prefixes: Sequence[Sequence[Any]]) -> list[list[Any]] | None:
+        discarded = self._discarded_in(table)
+        keys: list[list[Any]] = []
+        for prefix in prefixes if discarded else ():
+            found = spills.discarded_keys(self._main, self._tables.layouts[table].table, prefix, discarded)
+            if found is None:
+                return None
+            keys += found
+        return keys
+
+    def _discarded_in(self, table: int) -> Container[int]:
+        """Returns the timestamps of the table's discarded spills."""
+        return {ts for ts, interval in self._spills_in(table).by_ts.items() if interval.txn == spills.DISCARDED}
+
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
         self._step(lambda: self._tables.publish(spills.publish_spills(self._main, txn, commit_ts), commit_ts))
 
@@ -292,9 +329,9 @@ class SqliteEngine(SqliteStore):
         return spills.spilled(self._main)
 
     def _step(self, step: Callable[[], None]) -> None:
-        """Runs an operation on spills within the open local transaction, and drops the cached hidden intervals."""
+        """Runs an operation on spills within the open local transaction, and drops the cached spills."""
         assert self._applying, "spills are written between begin and commit"
-        self._hidden.clear()
+        self._hidden = {}
         try:
             step()
         except (apsw.Error, ReplicaStopped) as error:
@@ -423,6 +460,8 @@ class SqliteEngine(SqliteStore):
                 try_definition(self.table(table.id), table)
         if not fragment.sql:
             return ShardRows([], 0)
+        if fragment.reader:
+            fragment = visibility.with_floor(self._main, fragment, self._spills_in(fragment.tables[0][0]))
         scanned = 0
         changes_before = self._main.db.total_changes() if fragment.batch else 0
         try:
@@ -475,8 +514,9 @@ class SqliteEngine(SqliteStore):
         try:
             if self._has_plain_rows(fragment, ts):
                 # The query takes a timestamp for each table after the statement's own parameters.
-                timestamps = [self.read_timestamp(table, ts) for table, _ in fragment.tables]
-                return _read_rows(self._main, fragment, fragment.params + timestamps, budget_ms)
+                hidden = [self._spills_in(table) for table, _ in fragment.tables]
+                floor = visibility.begin_snapshot(self._main, hidden, ts)
+                return _read_rows(self._main, fragment, fragment.params + [floor] * len(hidden), budget_ms)
             self._roll_back()  # ends the evaluations' transaction
             return read_at(self._main, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
@@ -532,7 +572,8 @@ def read_at(
                 " expires when nobody reads it for history_kept_ms, or when it reaches snapshot_age_max_ms"
             )
             raise SnapshotTooOld(message, statement=fragment.statement)
-        params = [*fragment.params, *[spills.read_timestamp(connection, table, ts) for table, _ in fragment.tables]]
+        hidden = [visibility.spills_after(connection, table, ts) for table, _ in fragment.tables]
+        params = fragment.params + [visibility.begin_snapshot(connection, hidden, ts)] * len(hidden)
         all_exist = all(exists(table) for table, _ in fragment.tables)
         source = connection if all_exist else connection_for(fragment, connection)
         return _read_rows(source, fragment, params, budget_ms)

@@ -1,7 +1,7 @@
 """Reads the changes of a table from its current rows and their history (docs/architecture/features.md#change-feeds).
 
 A commit has changed a key if a version of it begins or ends at the commit's timestamp. The versions that a large
-transaction has spilled begin and end within its hidden interval instead (spills.py). In both cases, the change
+transaction has spilled begin and end at the timestamps of its spills instead (spills.py). In both cases, the change
 is what two snapshots see of the key: one just before, and one at the commit.
 
 A scan asks for one *part* (`FeedScan.part`): all changes, only the deletes, or only the inserts and updates. A table
@@ -16,12 +16,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from nodes.sql.binding import IS_SEEN, version_conditions
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.fragments import FeedPart, FeedScan
 from nodes.sql.time_budget import MAX_COPIED_ON_LOOP, BudgetExceeded
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import COMMITTED
-from nodes.storage.sqlite.spills import hidden_between, read_timestamp
+from nodes.storage.sqlite.visibility import Interval, begin_snapshot, spills_after, timestamps_sql
 
 ChangedKey = tuple[int, int, list[Any]]
 """Holds the timestamp before a change, its commit timestamp, and its key."""
@@ -30,7 +31,8 @@ ChangedKey = tuple[int, int, list[Any]]
 class ChangeScanner:
     """Reads one page of a table's changes, ordered by commit timestamp and key.
 
-    It works within a local transaction that has read the horizon, on a table that is materialized (tables.py).
+    It works within a local transaction that has read the horizon, on a table that is materialized (tables.py). `spills`
+    are those of the table that were not committed by the cursor.
     """
 
     def __init__(self, connection: SqliteConnection, table: int, scan: FeedScan) -> None:
@@ -41,10 +43,15 @@ class ChangeScanner:
         self._history = f"{scan.table}__history"
         columns = ", ".join(["_ts", *scan.columns])
         has_key = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(scan.keys, 2)])
-        newest = f"SELECT _end, {columns} FROM {self._history} WHERE {has_key} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1"
-        current = f"SELECT {columns} FROM {scan.table} WHERE {has_key} AND _ts <= ?1"
+        self.spills = spills_after(connection, table, scan.ts)
+        has_begun = f"_ts <= ?1 AND {IS_SEEN}(_ts)" if self.spills.by_ts else "_ts <= ?1"
+        lasts = f"NOT {IS_SEEN}(_end)" if self.spills.by_ts else "_end > ?1"
+        newest = (
+            f"SELECT _end, {columns} FROM {self._history} WHERE {has_key} AND {has_begun} ORDER BY _ts DESC LIMIT 1"
+        )
+        current = f"SELECT {columns} FROM {scan.table} WHERE {has_key} AND {has_begun}"
         # This query takes a timestamp and a key, and returns the version that a snapshot at that timestamp sees.
-        self._version = f"{current} UNION ALL SELECT {columns} FROM ({newest}) WHERE _end > ?1"
+        self._version = f"{current} UNION ALL SELECT {columns} FROM ({newest}) WHERE {lasts}"
 
     def read(self, ts: int) -> tuple[list[list[Any]], int]:
         """Returns the first changes up to `ts`, each as [commit timestamp, key, before, after, bytes], and the commit
@@ -106,28 +113,28 @@ class ChangeScanner:
         scan = self._scan
         keys = self._keys
         commit_ts = ts if scan.part == FeedPart.FIRST_ROWS else ts + 1
-        ts = read_timestamp(self._connection, self._table, ts)  # the transaction that ends a table may have written it
+        floor = begin_snapshot(self._connection, [self.spills], ts)
+        is_current, was_current = version_conditions("?1")
         after_cursor = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
         # The `+` keeps SQLite from using the index on `_end`, so that it reads in key order.
         queries = [
-            f"SELECT {keys} FROM {scan.table} WHERE _ts <= ?1{after_cursor}",
-            f"SELECT {keys} FROM {self._history} WHERE _ts <= ?1 AND +_end > ?2{after_cursor}",
+            f"SELECT {keys} FROM {scan.table} WHERE {is_current}{after_cursor}",
+            f"SELECT {keys} FROM {self._history} WHERE ?2 AND +{was_current}{after_cursor}",
         ]
         if scan.ts < commit_ts:
-            for row in self._first(queries, len(scan.keys), [ts, ts, *scan.key]):
+            for row in self._first(queries, len(scan.keys), [floor, True, *scan.key]):
                 yield ts, commit_ts, list(row)
 
     def _changed(self, ts: int) -> Iterator[ChangedKey]:
         """Finds the keys that have changed after the scan's position and up to `ts`. It alternates between ordinary
-        commits and hidden intervals.
+        commits and those of transactions with spills.
         """
         after = self._scan.ts
-        for begin, end in hidden_between(self._connection, self._table, after, ts):
-            yield from self._committed(after, begin - 1)
-            if end > ts:  # the transaction that spilled has not committed by `ts`
-                return
-            yield from self._spilled(begin, end)
-            after = end
+        for interval in self.spills.intervals.values():
+            if interval.end <= ts:
+                yield from self._committed(after, interval.end - 1)
+                yield from self._spilled(interval)
+                after = interval.end
         yield from self._committed(after, ts)
 
     def _committed(self, after: int, until: int) -> list[ChangedKey]:
@@ -140,35 +147,37 @@ class ChangeScanner:
             ("_ts", f"{self._history} WHERE _end > ?1"),
             ("_end", f"{self._history} WHERE true"),
         ]
+        has_spills = any(after < ts <= until for ts in self.spills.by_ts)
         queries = []
         for ts_column, source in sources[-1:] if scan.part == FeedPart.DELETES else sources:
             after_cursor = f" AND ({ts_column}, {keys}) > ({scan.ts + 1}, {self._placeholders()})" if scan.key else ""
-            queries.append(
-                f"SELECT {ts_column}, {keys} FROM {source} AND {ts_column} > ?1 AND {ts_column} <= ?2{after_cursor}"
-            )
+            is_commit = f" AND {ts_column} NOT IN ({timestamps_sql(self._table)})" if has_spills else ""
+            in_range = f"{ts_column} > ?1 AND {ts_column} <= ?2"
+            queries.append(f"SELECT {ts_column}, {keys} FROM {source} AND {in_range}{is_commit}{after_cursor}")
         rows = self._first(queries, 1 + len(scan.keys), [after, until, *scan.key])
         return [(row[0] - 1, row[0], list(row[1:])) for row in rows]
 
-    def _spilled(self, begin: int, end: int) -> list[ChangedKey]:
-        """Finds the keys that a transaction has changed within its hidden interval, as changes of its commit at `end`.
+    def _spilled(self, interval: Interval) -> list[ChangedKey]:
+        """Finds the keys that a transaction has changed in its spills and at its commit, as changes of that commit.
 
         Each page reads the index entries of the whole transaction, but never the rest of the table.
         """
         scan = self._scan
+        txn, begin, end = interval
         keys = ", ".join([f"+{key}" for key in scan.keys])  # this keeps SQLite from walking along the primary key
         # The cursor's key counts only if the previous page ended within this commit.
         key = scan.key if end == scan.ts + 1 else []
         after_cursor = f" AND ({keys}) > ({self._placeholders()})" if key else ""
-        # This finds the old versions that began or ended within the interval from ?1 to ?2.
-        superseded = "_end >= ?1 AND _ts <= ?2 AND (_ts >= ?1 OR _end <= ?2)"
+        own = f"({timestamps_sql(self._table, txn)} UNION ALL SELECT ?2)"
+        ended = f"SELECT DISTINCT {keys} FROM {self._history} WHERE _end >= ?1 AND"
         queries = [
-            f"SELECT {keys} FROM {scan.table} WHERE {COMMITTED} AND _ts BETWEEN ?1 AND ?2{after_cursor}",
-            f"SELECT DISTINCT {keys} FROM {self._history} WHERE {superseded}{after_cursor}",
+            f"SELECT {keys} FROM {scan.table} WHERE {COMMITTED} AND _ts >= ?1 AND _ts IN {own}{after_cursor}",
+            f"{ended} (+_ts IN {own} OR +_end IN {own}){after_cursor}",
         ]
         if scan.part == FeedPart.DELETES:
             # Every delete ends a version. One that only began here would be found once a later commit has replaced it.
-            queries = [f"SELECT DISTINCT {keys} FROM {self._history} WHERE _end BETWEEN ?1 AND ?2{after_cursor}"]
-        return [(begin - 1, end, list(row)) for row in self._first(queries, len(scan.keys), [begin, end, *key])]
+            queries = [f"{ended} _end IN {own}{after_cursor}"]
+        return [(end - 1, end, list(row)) for row in self._first(queries, len(scan.keys), [begin, end, *key])]
 
     def _placeholders(self) -> str:
         """Returns the parameters for the cursor's key, which follow the two timestamps of each query."""
@@ -186,6 +195,7 @@ class ChangeScanner:
 
     def _row_at(self, ts: int, key: list[Any]) -> list[Any] | None:
         """Returns the row with this key as of `ts`, or None if there was none."""
+        begin_snapshot(self._connection, [self.spills], ts)
         rows = self._connection.read_within_budget(self._version, [ts, *key])
         return list(rows[0][1:]) if rows else None  # without `_ts`
 

@@ -69,8 +69,8 @@ class Layout:
     """
 
     __slots__ = ("archive", "clear", "constraints", "create", "create_indexes", "postings",
-                 "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace", "restore",
-                 "stage", "stored_key_of", "table", "unarchive", "pruned_sizes", "cleared_sizes")  # fmt: skip
+                 "create_history", "find", "insert", "insert_many", "key_of", "prune", "remove", "replace",
+                 "stage", "stored_key_of", "table", "pruned_sizes", "cleared_sizes")  # fmt: skip
 
     def __init__(self, table: TableDef) -> None:
         self.table = table
@@ -122,8 +122,6 @@ class Layout:
         | `insert` | *row, commit_ts | adds a row, unless its history reaches past commit_ts |
         | `insert_many` | commit_ts, *values | does the same for `batch_rows` rows |
         | `stage` | *row, ts | adds a row without looking at the history |
-        | `restore` | _end | copies the versions with this end back from the history |
-        | `unarchive` | _end | deletes these versions from the history, and returns their keys |
         | `prune` | horizon, row limit | deletes expired versions from the history |
         | `clear` | horizon, row limit | deletes rows of a dropped table |
 
@@ -155,8 +153,6 @@ class Layout:
         into_history = f"INTO {history} (_ts, _end, {columns})"
         from_version = f"FROM {current} WHERE {by_key} AND _ts = ?"
         self.archive = f"INSERT OR FAIL {into_history} SELECT _ts, ?, {columns} {from_version}"
-        self.restore = f"INSERT {into} SELECT _ts, {columns} FROM {history} WHERE _end = ?"
-        self.unarchive = f"DELETE FROM {history} WHERE _end = ? RETURNING {', '.join(keys)}"
         self.remove = f"DELETE {from_version}"
         assigned = ", ".join([*assignments, f"_ts = ?{width + 1}"])
         self.replace = f"UPDATE {current} SET {assigned} WHERE {by_row_key} AND _ts = ?{width + 2}"

@@ -19,6 +19,7 @@ from nodes.sql.schema import UNCOMMITTED, EntryKind, TableDef
 from nodes.sql.versions import identity
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout
+from nodes.storage.sqlite.visibility import TableSpills
 
 GC_BATCH_RECORDS = 1_000
 _UNRECORDED = 0  # as a `table_id`, it marks the end of the time without records
@@ -29,7 +30,7 @@ CREATE TABLE engine_reinserts (table_id INTEGER NOT NULL, key BLOB NOT NULL, ts 
 CREATE INDEX engine_reinserts_by_ts ON engine_reinserts (ts);
 """
 _INSERT = "INSERT OR IGNORE INTO engine_reinserts VALUES (?, ?, ?)"
-_FIND = "SELECT 1 FROM engine_reinserts WHERE table_id = ? AND key = ? AND ts > ? AND ts <= ?"
+_FIND = "SELECT ts FROM engine_reinserts WHERE table_id = ? AND key = ? AND ts > ? AND ts <= ?"
 _ANY_OF_TABLE = "SELECT ts FROM engine_reinserts WHERE table_id = ? LIMIT 1"
 _PRUNE = """
 DELETE FROM engine_reinserts WHERE (table_id, key, ts) IN (SELECT * FROM engine_reinserts WHERE ts <= ? LIMIT ?)"""
@@ -68,8 +69,10 @@ def collect_garbage(connection: SqliteConnection, until: int) -> bool:
 class ReinsertFinder:
     """Tells the reinserts in one table from its updates. Use it after the horizon was read, as in versions.py."""
 
-    def __init__(self, connection: SqliteConnection, table: TableDef) -> None:
+    def __init__(self, connection: SqliteConnection, table: TableDef, spills: TableSpills) -> None:
         self._connection = connection
+        self._spills = spills
+        self._first_spills = {interval.end: interval.begin for interval in spills.intervals.values()}
         self._table = table.id
         self._unrecorded_until = UNCOMMITTED
         self._has_records = False
@@ -84,21 +87,20 @@ class ReinsertFinder:
             f"NOT EXISTS (SELECT 1 FROM {versions} WHERE {has_key} AND _ts = ended._end)"
             for versions in (table.physical, history)
         ]
-        # This query takes two timestamps and a key, and finds a version that ends between them without a successor.
+        # This query takes two timestamps and a key, and finds the ends between them that have no successor.
         self._gap = (
-            f"SELECT 1 FROM {history} AS ended WHERE {has_key} AND _end > ?1 AND _end < ?2"
-            f" AND {' AND '.join(successors)} LIMIT 1"
+            f"SELECT _end FROM {history} AS ended WHERE {has_key} AND _end > ?1 AND _end < ?2"
+            f" AND {' AND '.join(successors)}"
         )
 
-    def is_reinsert(self, key: list[Any], earlier_ts: int, commit_ts: int) -> bool | None:
-        """Returns whether a commit that leaves a row at `key` has first removed one there, or None if that is unknown.
-
-        `earlier_ts` is the timestamp just before the commit, or before its first spill.
-        """
-        read = self._connection.read_within_budget
+    def is_reinsert(self, key: list[Any], commit_ts: int) -> bool | None:
+        """Returns whether a commit that leaves a row at `key` has first removed one there, or None if unknown."""
+        earlier_ts = self._first_spills.get(commit_ts, commit_ts) - 1
         if earlier_ts < self._unrecorded_until:
             return None
-        if self._has_records and read(_FIND, [self._table, identity(key), earlier_ts, commit_ts]):
-            return True
-        has_spills = earlier_ts < commit_ts - 1
-        return has_spills and bool(read(self._gap, [earlier_ts, commit_ts, *key]))
+        read = self._connection.read_within_budget
+        removals = read(_FIND, [self._table, identity(key), earlier_ts, commit_ts]) if self._has_records else []
+        if commit_ts in self._first_spills:
+            removals += read(self._gap, [earlier_ts, commit_ts, *key])
+        # Other transactions may have written the key after the first spill.
+        return any(self._spills.counts_from(ts) == commit_ts for (ts,) in removals)

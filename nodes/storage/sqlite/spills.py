@@ -1,24 +1,24 @@
-"""Hides the rows that large transactions have spilled, and undoes their spills (docs/architecture/storage.md#spills).
+"""Records the spills of large transactions, and takes them back (docs/architecture/storage.md#spills).
 
 A large transaction moves its uncommitted writes into the store in numbered batches, its *spills*. A spill is installed
-like a commit at its own timestamp. `engine_hidden` has a *hidden interval* `[begin, end)` for each table with spills.
-It reaches from the first spill to the commit timestamp, and is open until that is known. A snapshot within the interval
-reads the table as it was just before. `engine_spills` has the keys that each spill wrote, and the history has the
-versions that it replaced. The first spill creates both tables.
+like a commit at its own timestamp, and visibility.py hides it from snapshots. `engine_spills` has that timestamp and
+the keys that the spill wrote, and the history has the versions that it replaced. `engine_hidden` has an interval for
+each transaction and table, from the first spill to the commit timestamp. The first spill creates both tables.
 
-For example, after spills at 21 and 22 and a commit at 50, the snapshots from 21 to 49 read the table at 20.
+A rollback *discards* spills: they pass to the transaction DISCARDED, which never commits, and get their timestamps as
+numbers. To *purge* a key is to remove its discarded versions, and to make the version before them current again.
 
 A schema change within a transaction is spilled too. It opens intervals for its entries, and tables.py applies it. A
-change of privileges opens them for the ids of their definitions instead (`Change.locked_ids`), which hides no rows.
+change of privileges opens them for the ids of their definitions instead (`Change.locked_ids`).
 
-*Invariants*: only the interval's transaction writes the table within the interval, because it has the exclusive lock.
-Undoing the newest spill restores the rows and the history exactly. An interval and its history stay until the
-*horizon*, which is the oldest timestamp at which a snapshot may still read, has passed its end.
+*Invariants*: the discarded versions of a key are its newest ones, because a key is purged before it is written. So keys
+can be purged in any order. An interval and its history stay until the *horizon*, which is the oldest timestamp at which
+a snapshot may still read, has passed its end.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 import apsw
@@ -26,12 +26,15 @@ import msgspec
 
 from nodes.core.engine import SpillInfo
 from nodes.sql.images import Image
-from nodes.sql.schema import UNCOMMITTED, Change, entry_id
+from nodes.sql.schema import UNCOMMITTED, Change, TableDef, entry_id
 from nodes.storage.sqlite import reinserts
-from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.connection import IS_UNDONE, SqliteConnection
 from nodes.storage.sqlite.layout import Layout
+from nodes.storage.sqlite.visibility import has_tables, versions_sql
 from txstore.errors import ReplicaStopped
 
+DISCARDED = b""  # as a transaction's id, it owns the spills that were rolled back
+MAX_SEARCHED_VERSIONS = 1_000  # `discarded_keys` looks at no more under one prefix, because it runs on the event loop
 _DDL = 0  # as the `table_id` of a spill, it marks a schema change
 GC_BATCH_SPILLS = 20  # `collect_garbage` deletes this many spills at a time, each with hundreds of keys
 
@@ -45,9 +48,14 @@ CREATE TABLE engine_spills (txn BLOB NOT NULL, number INTEGER NOT NULL, table_id
 # and table, with the number of that transaction's newest spill.
 _OPEN_TABLES = """
 SELECT txn, table_id, (SELECT max(number) FROM engine_spills WHERE txn = hidden.txn) FROM engine_hidden AS hidden
-WHERE end = ? ORDER BY txn, table_id"""
+WHERE end = ? AND txn <> x'' ORDER BY txn, table_id"""
 _OPEN_SPILLS = """
 SELECT rowid, table_id, keys FROM main.engine_spills WHERE txn IN (SELECT txn FROM main.engine_hidden WHERE end = ?)"""
+_DISCARD = """
+UPDATE engine_spills SET txn = x'', number = ts WHERE txn = ? AND number > ? RETURNING table_id, ts"""
+_HIDE_DISCARDED = """
+INSERT INTO engine_hidden VALUES (?, x'', ?, ?) ON CONFLICT DO UPDATE SET begin = min(begin, excluded.begin)"""
+_FIRST_DISCARDED = "SELECT ts FROM engine_spills WHERE txn = x'' AND table_id = ? ORDER BY number LIMIT 1"
 _DELETE_SPILLS = """
 DELETE FROM engine_spills WHERE rowid IN (
     SELECT rowid FROM engine_spills WHERE txn IN (SELECT txn FROM engine_hidden WHERE end <= ?) LIMIT ?)"""
@@ -64,52 +72,37 @@ class SpilledDdl(msgspec.Struct, array_like=True):
     written: list[int] = []
 
 
-def _has_tables(connection: SqliteConnection) -> bool:
-    """Returns whether the tables for spills exist, in the schema that the connection's last statement has loaded."""
-    return bool(connection.db.table_exists(None, "engine_hidden"))
-
-
-def read_timestamp(connection: SqliteConnection, table: int, ts: int) -> int:
-    """Returns the timestamp at which a snapshot at `ts` reads the table. Call it in the local transaction that reads
-    the rows, after its first statement."""
-    return before_hidden(hidden_between(connection, table, ts, ts), ts)
-
-
-def before_hidden(intervals: list[tuple[int, int]], ts: int) -> int:
-    """Returns `ts`, or the last timestamp before the interval that contains it."""
-    for begin, end in intervals:
-        if begin <= ts < end:
-            return begin - 1
-    return ts
-
-
-def hidden_between(connection: SqliteConnection, table: int, after: int, until: int) -> list[tuple[int, int]]:
-    """Returns the table's hidden intervals that end after `after` and begin at or before `until`, in order. Like
-    `read_timestamp`, it must follow another statement of the local transaction.
-    """
-    sql = "SELECT begin, end FROM engine_hidden WHERE table_id = ? AND end > ? AND begin <= ? ORDER BY begin"
-    return list(connection.execute(sql, (table, after, until))) if _has_tables(connection) else []
-
-
 def before_all_hidden(connection: SqliteConnection, ts: int) -> int:
     """Returns `ts`, or the last timestamp before the oldest hidden interval if that is earlier."""
-    begins = connection.read("SELECT min(begin) FROM engine_hidden") if _has_tables(connection) else []
+    begins = connection.read("SELECT min(begin) FROM engine_hidden") if has_tables(connection) else []
     return min([ts, *[begin - 1 for (begin,) in begins if begin is not None]])
 
 
 def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
     """Returns the transactions whose spills are neither committed nor undone, by id."""
     spills_by_txn: dict[bytes, SpillInfo] = {}
-    for txn, table, count in connection.read(_OPEN_TABLES, (UNCOMMITTED,)) if _has_tables(connection) else ():
+    for txn, table, count in connection.read(_OPEN_TABLES, (UNCOMMITTED,)) if has_tables(connection) else ():
         spills_by_txn.setdefault(txn, SpillInfo(count)).tables.add(table)
     for txn, info in spills_by_txn.items():
-        info.ddl.update(_ddl_of(connection, txn))
+        for number, table, ts in connection.read(
+            "SELECT number, table_id, ts FROM engine_spills WHERE txn = ?", (txn,)
+        ):
+            if table == _DDL:
+                info.ddl.add(number)
+            else:
+                info.rows[number] = table, ts
     return spills_by_txn
+
+
+def discarded(connection: SqliteConnection) -> list[tuple[int, int]]:
+    """Returns the table and the timestamp of each discarded spill, oldest first."""
+    sql = "SELECT table_id, ts FROM engine_spills WHERE txn = ? ORDER BY number"
+    return connection.read(sql, (DISCARDED,)) if has_tables(connection) else []
 
 
 def hidden_tables(connection: SqliteConnection) -> list[tuple[bytes, int]]:
     """Returns the id of the transaction and that of the entry for each hidden interval, whether it is open or not."""
-    rows = connection.read("SELECT txn, table_id FROM engine_hidden") if _has_tables(connection) else []
+    rows = connection.read("SELECT txn, table_id FROM engine_hidden") if has_tables(connection) else []
     return [(txn, entry_id(locked)) for txn, locked in rows]
 
 
@@ -136,7 +129,7 @@ def _record(
     connection: SqliteConnection, txn: bytes, number: int, table: int, ts: int, keys: object, hidden: list[int]
 ) -> None:
     """Stores what is needed to undo a spill, and opens an interval for each `hidden` table that has none yet."""
-    if not _has_tables(connection):
+    if not has_tables(connection):
         connection.execute(_TABLES)
     for hidden_table in hidden:
         connection.execute(
@@ -156,35 +149,120 @@ def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes
     """Undoes the transaction's newest spill, which has this `number`.
 
     Returns the schema change that the caller must undo, which is empty for a spill of rows. Raises ReplicaStopped
-    unless the store has exactly the rows that the spill wrote.
+    unless the store has the rows that the spill wrote.
     """
     sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING table_id, ts, keys"
     records = list(connection.execute(sql, (txn, number)))
     if not records:
         raise ReplicaStopped(f"{txn.hex()} has no spill {number}")
-    ((table, ts, keys),) = records
+    ((table, ts, record),) = records
     # The intervals that this spill has opened go with it.
     connection.execute("DELETE FROM engine_hidden WHERE txn = ? AND begin = ?", (txn, ts))
     if table == _DDL:
-        return msgspec.msgpack.decode(keys, type=SpilledDdl)
-    versions = [(*key, ts) for key in msgspec.msgpack.decode(keys)]
-    changes_before = connection.db.total_changes()
-    connection.cursor.executemany(layouts[table].remove, versions)
-    if connection.db.total_changes() - changes_before != len(versions):
-        raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
+        return msgspec.msgpack.decode(record, type=SpilledDdl)
+    layout = layouts[table]
+    written = msgspec.msgpack.decode(record)
+    undone = {ts, *[discarded_ts for _, discarded_ts in discarded(connection)]}
+    removed, restored = purge_keys(connection, layout, _changed_keys(connection, layout, ts, written), undone)
+    if removed < len(written):
+        raise ReplicaStopped(f"table {layout.table.name} lacks rows of spill {number} of {txn.hex()}")
     reinserts.forget_spill(connection, table, ts)
-    restored = _restore(connection, layouts[table], ts)
     if restored:
         _mark_written(connection, txn, table)
-    postings = layouts[table].postings
-    if postings is not None:
-        postings.refresh(connection.db, [*[version[:-1] for version in versions], *restored])
-        postings.prune(connection.db, 0, -1)
     return SpilledDdl([])
 
 
+def discard(connection: SqliteConnection, txn: bytes, kept: int) -> None:
+    """Discards the transaction's spills after the first `kept`. None of them may be a schema change."""
+    first_spills: dict[int, int] = {}
+    for table, ts in list(connection.execute(_DISCARD, (txn, kept))):
+        first_spills[table] = min(ts, first_spills.get(table, ts))
+    for table, ts in first_spills.items():
+        connection.execute("DELETE FROM engine_hidden WHERE table_id = ? AND txn = ? AND begin = ?", (table, txn, ts))
+        connection.execute(_HIDE_DISCARDED, (table, ts, UNCOMMITTED))
+        _mark_written(connection, txn, table)  # its schema changes may be undone before these rows
+
+
+def purge(connection: SqliteConnection, table: int, layout: Layout | None, ts: int, undone: Container[int]) -> None:
+    """Purges all keys of the discarded spill at `ts`, and forgets it. `undone` has the timestamps of all such spills.
+
+    The table has no `layout` if it is gone.
+    """
+    sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING keys"
+    for (record,) in list(connection.execute(sql, (DISCARDED, ts))):
+        if layout is not None:
+            keys = _changed_keys(connection, layout, ts, msgspec.msgpack.decode(record))
+            purge_keys(connection, layout, keys, undone)
+    reinserts.forget_spill(connection, table, ts)
+    connection.execute("DELETE FROM engine_hidden WHERE table_id = ? AND txn = ?", (table, DISCARDED))
+    for (first_ts,) in list(connection.execute(_FIRST_DISCARDED, (table,))):
+        connection.execute(_HIDE_DISCARDED, (table, first_ts, UNCOMMITTED))
+
+
+def _changed_keys(connection: SqliteConnection, layout: Layout, ts: int, written: list[Any]) -> list[Any]:
+    """Returns the keys that the spill at `ts` has `written`, and those of the rows that it has removed."""
+    table = layout.table
+    keys = ", ".join([table.columns[position].sql for position in table.primary_key])
+    ended = connection.execute(f"SELECT {keys} FROM {table.physical}__history WHERE _end = ?", (ts,))
+    return [*written, *ended]
+
+
+def purge_keys(
+    connection: SqliteConnection, layout: Layout, keys: Sequence[Sequence[Any]], undone: Container[int]
+) -> tuple[int, int]:
+    """Takes back what the spills at the `undone` timestamps have done to these keys.
+
+    Returns how many versions it has removed, and how many it has made current again.
+    """
+    table = layout.table
+    current = table.physical
+    history = f"{current}__history"
+    columns = ", ".join(["_ts", *[column.sql for column in table.columns]])
+    names = [table.columns[position].sql for position in table.primary_key]
+    has_key = " AND ".join([f"{name} = ?{number}" for number, name in enumerate(names, 1)])
+    is_last = f"{has_key} AND _ts = (SELECT max(_ts) FROM {history} WHERE {has_key}) AND {IS_UNDONE}(_end)"
+
+    distinct = list(dict.fromkeys(map(tuple, keys)))
+
+    def for_each_key(sql: str) -> int:
+        changes_before = connection.db.total_changes()
+        connection.cursor.executemany(sql, distinct)
+        return connection.db.total_changes() - changes_before
+
+    connection.undone = undone
+    connection.skips_checks = True  # these rows were checked when they were written
+    try:
+        removed = for_each_key(f"DELETE FROM {current} WHERE {has_key} AND {IS_UNDONE}(_ts)")
+        removed += for_each_key(f"DELETE FROM {history} WHERE {has_key} AND {IS_UNDONE}(_ts)")
+        restored = for_each_key(f"INSERT INTO {current} ({columns}) SELECT {columns} FROM {history} WHERE {is_last}")
+        if restored:
+            for_each_key(f"DELETE FROM {history} WHERE {is_last}")
+    finally:
+        connection.skips_checks = False
+        connection.undone = ()
+    if layout.postings is not None:
+        layout.postings.refresh(connection.db, distinct)
+        layout.postings.prune(connection.db, 0, -1)
+    return removed, restored
+
+
+def discarded_keys(
+    connection: SqliteConnection, table: TableDef, prefix: Sequence[Any], undone: Container[int]
+) -> list[list[Any]] | None:
+    """Returns the keys under a prefix that have versions of the discarded spills at the `undone` timestamps. Returns
+    None if there are too many versions to tell.
+    """
+    is_row = len(prefix) == len(table.primary_key)
+    sql = versions_sql(table, len(prefix), 1 if is_row else MAX_SEARCHED_VERSIONS, with_keys=True)
+    versions = connection.read(sql, prefix)
+    if not is_row and len(versions) == MAX_SEARCHED_VERSIONS:
+        return None
+    keys = {version[2:]: None for version in versions if version[0] in undone or version[1] in undone}
+    return [list(key) for key in keys]
+
+
 def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
-    """Notes in the transaction's schema changes of this table that rows were restored. SQLite has stored these rows
+    """Notes in the transaction's schema changes of this table that rows were written. SQLite has stored these rows
     anew, with values for all columns that the transaction has added. So undoing such a change must keep these columns
     as unused *gaps* (layout.py).
     """
@@ -192,16 +270,6 @@ def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
         if table in ddl.tables and table not in ddl.written:
             record = msgspec.msgpack.encode(SpilledDdl(ddl.tables, [*ddl.written, table]))
             connection.execute("UPDATE engine_spills SET keys = ? WHERE txn = ? AND number = ?", (record, txn, number))
-
-
-def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> list[Any]:
-    """Moves the versions that the spill at `ts` has replaced back from the history, and returns their keys."""
-    connection.skips_checks = True  # these rows were checked when they were written
-    try:
-        connection.execute(layout.restore, (ts,))
-    finally:
-        connection.skips_checks = False
-    return list(connection.execute(layout.unarchive, (ts,)))
 
 
 def adapt_to_copy(db: apsw.Connection, filters: Mapping[int, Callable[[Sequence[Any]], bool]]) -> None:
@@ -215,14 +283,16 @@ def adapt_to_copy(db: apsw.Connection, filters: Mapping[int, Callable[[Sequence[
         if table == _DDL:
             tables = msgspec.msgpack.decode(record, type=SpilledDdl).tables
             adapted = msgspec.msgpack.encode(SpilledDdl(tables, written=tables))
-        else:
+        elif table in filters:
             adapted = msgspec.msgpack.encode([key for key in msgspec.msgpack.decode(record) if filters[table](key)])
+        else:  # a rollback has removed the table of a discarded spill
+            continue
         db.execute("UPDATE main.engine_spills SET keys = ? WHERE rowid = ?", (adapted, rowid))
 
 
 def forget_after(connection: SqliteConnection, ts: int) -> None:
     """Deletes the records of all spills that were not committed by `ts`. The caller undoes their rows."""
-    if _has_tables(connection):
+    if has_tables(connection):
         later = "FROM engine_hidden WHERE end > ?"
         connection.execute(f"DELETE FROM engine_spills WHERE txn IN (SELECT txn {later})", (ts,))
         connection.execute(f"DELETE {later}", (ts,))
@@ -230,7 +300,7 @@ def forget_after(connection: SqliteConnection, ts: int) -> None:
 
 def collect_garbage(connection: SqliteConnection, horizon: int) -> bool:
     """Deletes some records of the commits at or below `horizon`. Returns True if more may remain."""
-    if not _has_tables(connection):
+    if not has_tables(connection):
         return False
     connection.execute(_DELETE_SPILLS, (horizon, GC_BATCH_SPILLS))
     if connection.db.changes() == GC_BATCH_SPILLS:

@@ -38,7 +38,7 @@ from nodes.sql.images import Image
 from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
 from nodes.storage.sqlite.connection import SqliteConnection, open_file
 from nodes.storage.sqlite.layout import Layout, layout_of, pointer_index_sql
-from nodes.storage.sqlite.spills import read_timestamp
+from nodes.storage.sqlite.visibility import intervals_after
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
 # `dropped` is the timestamp of the drop, or 0 for a live table. `laid_out` says whether the table is materialized. A
@@ -226,6 +226,11 @@ class SqliteTables:
         version = max([version for version, since in cached.versions if since <= ts])
         older = read_definition(self._connection, (table, version))
         return "" if older is None else older.name
+
+    def kept_layout(self, table: int) -> Layout | None:
+        """Returns the newest layout of a table that is live or dropped, or None if it is no longer kept."""
+        cached = self._tables.get(table)
+        return None if cached is None else cached.layout
 
     def defined_at(self, table: int) -> int:
         """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
@@ -430,7 +435,10 @@ class SqliteTables:
             self._set_pruned_at(table, None)
             return 0
         layout = self._tables[table].layout
-        read_ts = read_timestamp(self._connection, table, horizon)
+        # A spill that was not committed by the horizon still needs the versions that it has ended.
+        read_ts = min(
+            [horizon, *[interval.begin - 1 for interval in intervals_after(self._connection, table, horizon)]]
+        )
         removed = self._delete(layout.prune, layout.pruned_sizes, read_ts, limit)
         if layout.postings is not None:  # each ended entry has a version in the history, so these are done no later
             layout.postings.prune(self._connection.db, read_ts, limit)

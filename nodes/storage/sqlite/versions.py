@@ -20,8 +20,8 @@ from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.feed import ChangeScanner, size_of
 from nodes.storage.sqlite.layout import COMMITTED
 from nodes.storage.sqlite.reinserts import ReinsertFinder
-from nodes.storage.sqlite.spills import hidden_between, read_timestamp
 from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
+from nodes.storage.sqlite.visibility import intervals_after
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.versions import CATALOG_SHARD, VersionScan, VersionsPage
 
@@ -98,10 +98,10 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
             connection, id, _feed_scan(table, start, FeedPart.ALL_CHANGES if scan.after else FeedPart.FIRST_ROWS)
         )
         converter = RowConverter(table)
-        read_ts = until if scan.after else read_timestamp(connection, id, until)
-        finder = ReinsertFinder(connection, table) if scan.after and table.kind == EntryKind.TABLE else None
-        for (earlier_ts, ts, key), old_row, row in scanner.versions(read_ts, scan.with_replaced):
-            is_reinsert = False if finder is None or row is None else finder.is_reinsert(key, earlier_ts, ts)
+        is_table = table.kind == EntryKind.TABLE
+        finder = ReinsertFinder(connection, table, scanner.spills) if scan.after and is_table else None
+        for (_, ts, key), old_row, row in scanner.versions(until, scan.with_replaced):
+            is_reinsert = False if finder is None or row is None else finder.is_reinsert(key, ts)
             page.rows.append(converter.version(ts if scan.after else until, key, row, is_reinsert))
             if scan.with_replaced:
                 page.replaced.append(converter.version(ts, key, old_row).values)
@@ -122,7 +122,8 @@ def _is_unchanged(connection: SqliteConnection, id: int, after: int, until: int)
     rows = list(connection.execute("SELECT definition FROM engine_tables WHERE id = ? AND laid_out", (id,)))
     if not rows or list(connection.execute(_later_version_query(rows[0][0]), (after,))):
         return False
-    return not hidden_between(connection, id, after, until)  # the versions of a spill are older than their commit
+    # The versions of a spill are older than their commit.
+    return all(interval.end > until for interval in intervals_after(connection, id, after))
 
 
 @lru_cache(maxsize=2_000)

@@ -36,7 +36,7 @@ from nodes.sql.schema import Change, TableDef
 from nodes.sql.values import functions
 from nodes.storage.sqlite.connection import NO_TABLES, open_attached, too_many_bytes
 from nodes.storage.sqlite.digest import digest_at
-from nodes.storage.sqlite.engine import check_counts, read_at
+from nodes.storage.sqlite.engine import READS_SCHEMA, check_counts, read_at
 from nodes.storage.sqlite.errors import (
     STATEMENT_ERRORS,
     STORAGE_ERRORS,
@@ -48,6 +48,7 @@ from nodes.storage.sqlite.errors import (
 from nodes.storage.sqlite.images import PreUpdate, net_images, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
 from nodes.storage.sqlite.tables import catalog_at, try_definition
+from nodes.storage.sqlite.visibility import spills_after, with_floor
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -158,7 +159,11 @@ class StoreView:
         """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
             self._validate_ddl(fragment.ddl)
-        if not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
+        if fragment.reader:
+            list(self._connection.execute(READS_SCHEMA))
+            spills = spills_after(self._connection, fragment.tables[0][0], fragment.read_ts)
+            fragment = with_floor(self._connection, fragment, spills)
+        elif not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
             return ShardRows([], 0)
         if fragment.batch:  # rare here: only large rows or slow checks make a batch exceed the event loop's budget
             singles = [msgspec.structs.replace(fragment, params=params, batch=[]) for params in fragment.batch]

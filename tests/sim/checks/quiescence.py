@@ -21,7 +21,7 @@ def unsettled(drivers: list[Driver], targets: dict[str, int]) -> str:
             prepared = getattr(machine.state, "prepared", None)  # type: ignore[attr-defined]
             if prepared:
                 return f"{len(prepared)} transactions are in doubt at {group.group}"
-            if getattr(machine.state, "spilled", None):  # type: ignore[attr-defined]
+            if getattr(machine.state, "spilled", None) or getattr(machine.state, "discarded", None):  # type: ignore[attr-defined]
                 return f"spills are not undone at {group.group}"
             if leading is not None and group.group[0] == "s":
                 if leading.participant.active or len(leading.participant.locks):

@@ -19,6 +19,7 @@ from nodes.core.txn.entries import (
     AdvanceWatermarks,
     CommitTxn,
     DecideTxn,
+    DiscardSpills,
     DoneTxns,
     EndTxn,
     ExpireDecisions,
@@ -99,6 +100,9 @@ class ShardModel:
             self._spill(entry)
         elif isinstance(entry, UndoSpill):
             self._undo_spill(entry)
+        elif isinstance(entry, DiscardSpills):  # unlike a shard, this class has nothing to purge afterwards
+            for number in range(len(self.spills[entry.txn]), entry.kept, -1):
+                self._undo_spill(UndoSpill(entry.txn, number))
         elif isinstance(entry, UnprepareTxn):
             self._unprepare(entry)
         elif isinstance(entry, AbortTxn) and entry.txn not in self.outcomes and entry.txn not in self.prepared:

@@ -10,8 +10,8 @@ another pause follows later. A handover (a planned change of leader) loses only 
 it neither awaits nor holds the others.
 
 After trying for `drain_timeout_ms`, the leader aborts the transactions that have proposed no prepare or commit yet. It
-aborts nothing while one of the awaited transactions has X on a whole table, because a schema change or a large
-transaction would lose much work.
+aborts nothing while one of the awaited transactions has spills or X on a whole table, because a schema change or a
+large transaction would lose much work.
 
 *Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
 a sequence, and accepts only reads at timestamps that are already closed.
@@ -44,6 +44,7 @@ class DrainState(IntEnum):
 
 PAUSE_TICKS = 10  # the length of a pause; a transaction that has already run for this long counts as long
 RETRY_TICKS = 60  # the time between two pauses
+_CLEAN_UP = b""  # stands for the discarded spills, which must end like a large transaction (purging.py)
 _READS = (SnapshotRead, ClosedTimestampRequest)
 
 
@@ -145,7 +146,8 @@ class Drain:
         participant = self._participant
         if self._is_handover:
             return participant.interactive.open_txns
-        return [*participant.active, *participant.state.prepared, *participant.state.spilled, *participant.spiller.txns]
+        txns = [*participant.active, *participant.state.prepared, *participant.state.spilled, *participant.spiller.txns]
+        return [*txns, _CLEAN_UP] if participant.state.discarded else txns
 
     def _try_pause(self) -> None:
         """Begins a pause, unless a transaction has lasted since the last look.
@@ -170,10 +172,12 @@ class Drain:
             self._deliver(message.gateway, message)
 
     def _may_abort(self) -> bool:
-        return self._host.now >= self._aborts_from and not any(map(self._locks_table, self._txns()))
+        return self._host.now >= self._aborts_from and not any(map(self._is_large, self._txns()))
 
-    def _locks_table(self, txn: bytes) -> bool:
-        """Returns whether `txn` holds X on a whole table."""
+    def _is_large(self, txn: bytes) -> bool:
+        """Returns whether `txn` has spills, or holds X on a whole table."""
+        if txn == _CLEAN_UP or txn in self._participant.state.spilled:
+            return True
         return any(mode == Mode.X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
 
     def _abort_all(self) -> None:

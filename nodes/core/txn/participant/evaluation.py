@@ -54,6 +54,7 @@ class StatementOwner(Protocol):
     def finish(self, active: ActiveTxn) -> None: ...
     def wait(self, active: ActiveTxn) -> None: ...
     def fail_statement(self, active: ActiveTxn, refusal: Refused) -> None: ...
+    def acquire(self, active: ActiveTxn, required: LockList) -> None: ...
     def run(self) -> None: ...
 
 
@@ -77,9 +78,27 @@ class StatementRunner:
             refusal = Refused(active.txn, self._host.group, RefusalCause.STALE, table=stale[0], version=stale[1])
             self._participant.fail_statement(active, refusal)
             return
+        if self._state.discarded and self._waits_for_purge(active):
+            return
         restored = active.writes.visible_to(active.fragments)
         run = partial(self._run, active, [write.image for write in restored])
         self._row_locker.evaluate(active, run, partial(self._on_evaluated, active, restored))
+
+    def _waits_for_purge(self, active: ActiveTxn) -> bool:
+        """Returns True if rows that were rolled back are in the statement's way. It then waits, or has failed."""
+        participant = self._participant
+        purger = self._spiller.purger
+        try:
+            # A request for no locks queues the transaction for another evaluation.
+            if not purger.delays_evaluation(active.txn, active.fragments, partial(participant.acquire, active, [])):
+                return False
+            error = WOULD_WAIT if active.prepares else None
+        except StoreBlocked as blocked:
+            error = blocked.info
+        if error is not None:
+            purger.cancel(active.txn)
+            participant.fail_statement(active, Refused(active.txn, self._host.group, RefusalCause.FAILED, error=error))
+        return True
 
     def _run(
         self,
@@ -92,9 +111,9 @@ class StatementRunner:
 
         `staged` are the images of the transaction's earlier steps, which the fragments must see.
         """
-        if fragments and fragments[0].read_ts:
+        if fragments and (fragments[0].read_ts or self._state.spilled or self._state.discarded):
             try:
-                fragments = [snapshot_isolation.at_snapshot(self._state, active, fragment) for fragment in fragments]
+                fragments = [snapshot_isolation.with_snapshot(self._state, active, fragment) for fragment in fragments]
             except StoreError as error:
                 callback(Evaluation([], [], error.info))
                 return

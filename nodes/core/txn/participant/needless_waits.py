@@ -149,7 +149,7 @@ def _find(state: ShardState, active: ActiveTxn, lookups: list[Fragment]) -> list
 def _evaluate(state: ShardState, active: ActiveTxn, fragments: list[Fragment]) -> Evaluation | None:
     """Evaluates on the committed rows and the transaction's own. Returns None if the event loop cannot do that."""
     tables = {table for fragment in fragments for table, _ in fragment.tables}
-    if any(not tables.isdisjoint(spilled.tables) for spilled in state.spilled.values()):
+    if any(state.has_foreign_spills(table, active.txn) for table in tables):
         return None  # the store has uncommitted rows
     staged = [write.image for write in active.writes.visible_to(fragments)]
     try:

@@ -4,8 +4,10 @@ READ COMMITTED and REPEATABLE READ search without locks. So the first updater wi
 a snapshot fails if a later commit has changed what it locks (Berenson et al. 1995, section 4.2).
 
 A large transaction *spills* uncommitted writes into the store, where they replace the stored versions (spilling.py). So
-it can read a table with spills only as it is now. That equals its snapshot only if no other commit came between the
-snapshot and the first spill (`ActiveTxn.last_commits`).
+even a read under locks needs a snapshot, the latest one, to skip the spills of others.
+
+A transaction can read a table that it has altered only as it is now. That equals its snapshot only if no other commit
+came between the snapshot and the schema change (`ActiveTxn.last_commits`).
 
 *Invariant*: a step compares versions while it holds their locks, so every commit that has changed them is applied.
 """
@@ -23,26 +25,35 @@ from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
 from nodes.sql.fragments import Fragment
 from nodes.sql.locks import LockMode
-from nodes.sql.schema import CATALOG_TABLE, EntryKind
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, EntryKind
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 
 
-def at_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> Fragment:
-    """Makes a fragment read at its `read_ts`. The transaction's own rows are part of that snapshot, because they keep
-    the timestamps of the versions that they replace. Raises a StoreError if the snapshot cannot be read."""
-    if not fragment.tables:
+def with_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> Fragment:
+    """Makes a fragment read at its `read_ts`, if it has one, and skip the spills of other transactions.
+
+    The transaction's own rows are part of that snapshot, because they keep the timestamps of the versions that they
+    replace. Raises a StoreError if the snapshot cannot be read.
+    """
+    if not fragment.can_read_snapshot:
         return fragment
     table, version = fragment.tables[0]
-    ts = state.engine.read_timestamp(table, fragment.read_ts)
-    if table in active.last_commits:  # the transaction has spilled to this table
-        if active.last_commits[table] > ts:
+    if fragment.read_ts and table in active.last_commits:
+        if active.last_commits[table] > fragment.read_ts:
             raise concurrent_update()
-        return fragment
-    state.engine.check_version(table, version, fragment.read_ts)  # an index may be younger than the snapshot
+    elif fragment.read_ts:
+        state.engine.check_version(table, version, fragment.read_ts)  # an index may be younger than the snapshot
+        # The current rows are cheaper to read than the history behind many spills, if they are the same.
+        if active.txn not in state.spilled or state.watches.last_commit(table) > fragment.read_ts:
+            return _at(fragment.read_ts, active, fragment)
+    return _at(UNCOMMITTED - 1, active, fragment) if state.has_foreign_spills(table, active.txn) else fragment
+
+
+def _at(ts: int, active: ActiveTxn, fragment: Fragment) -> Fragment:
     # The position of the WHERE clause moves by the text that the snapshot's SQL adds.
     shift = len(fragment.snapshot_sql) - len(fragment.sql)
     condition = fragment.condition[0] + shift, fragment.condition[1] + shift
-    return replace(fragment, sql=fragment.snapshot_sql, params=[*fragment.params, ts], condition=condition)
+    return replace(fragment, sql=fragment.snapshot_sql, condition=condition, read_ts=ts, reader=active.txn)
 
 
 def check_step(state: ShardState, active: ActiveTxn, has_failed: bool) -> ErrorInfo | None:
@@ -65,8 +76,7 @@ def check_locked(
     try:
         for table, prefixes in _by_table(resources).items():
             if table in active.last_commits:
-                ts = state.engine.read_timestamp(table, fragment.unchanged_since)
-                has_changed = active.last_commits[table] > ts and not fragment.is_insert
+                has_changed = active.last_commits[table] > fragment.unchanged_since and not fragment.is_insert
             else:  # new entries of an index need not count, because the next step reads their rows and checks those
                 has_changed = _has_changed(state, fragment, table, prefixes, counts_new_entries=False)
             if has_changed:
@@ -109,10 +119,14 @@ def _has_changed(
         return False
     if fragment.unchanged_since < state.watermarks.horizon:
         raise SnapshotTooOld("the statement's snapshot has expired; run its transaction again")
+    if state.watches.last_commit(table_id) <= fragment.unchanged_since:
+        return False
     state.flush_for([replace(fragment, point=False, writes=False)])
-    ts = engine.read_timestamp(table_id, fragment.unchanged_since)
+    ts = fragment.unchanged_since
     misses_new_entries = table.is_stored_index and not table.is_inverted  # see `last_change`
-    if engine.last_change(table_id) <= ts and not (misses_new_entries and counts_new_entries):
+    if engine.last_change(table_id) <= engine.read_timestamp(table_id, ts) and not (
+        misses_new_entries and counts_new_entries
+    ):
         return False
     key_types = [table.columns[position].type for position in table.primary_key]
     return any(engine.may_have_changed(table_id, keys.decode(key_types, prefix), ts) for prefix in prefixes)

@@ -3,18 +3,19 @@
 A *row image* describes one changed row, and a *step* is one Execute of the transaction at this shard (steps.py).
 
 A step that leaves too many images in memory takes X on their tables. Before the next step runs, those images go through
-the log as `Spill` entries. The store installs them at once, and hides them from snapshots until the commit. `UndoSpill`
-undoes the newest spill, after a rollback to a savepoint or an abort. A transaction has one such entry in flight at a
-time, so other transactions get their turns in between.
+the log as `Spill` entries. The store installs them at once, and hides them from snapshots until the commit. After an
+abort or a rollback to a savepoint, one `DiscardSpills` gives up any number of them, and purging.py cleans up later.
+`UndoSpill` undoes only the newest spill, but leaves nothing behind. A transaction has one entry in flight at a time, so
+other transactions get their turns in between.
 
 A schema change within a transaction is always spilled, after the images of its tables
-(docs/architecture/sql.md#schema-changes). So all images in memory fit the store's definitions, and each spill is undone
-under the definition with which it was installed. A change of privileges locks only definitions (`Change.locked_ids`),
+(docs/architecture/sql.md#schema-changes). So all images in memory fit the store's definitions, and `UndoSpill` takes a
+change back only after all later spills. A change of privileges locks only definitions (`Change.locked_ids`),
 so others go on writing its tables, and may spill rows.
 
-*Invariants*: a table with spills stays locked until they are committed or undone, also under a new leader. A step runs,
-and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's timestamp is
-drawn under the table's lock and before the prepare, so it is above all earlier versions and below the commit's.
+*Invariants*: a table with spills stays locked until they are committed or given up, also under a new leader. A step
+runs, and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's
+timestamp is drawn under its locks and before the prepare, so it is above all earlier versions and below the commit's.
 See docs/architecture/transactions.md#large-transactions.
 """
 
@@ -25,13 +26,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from functools import partial
 
-from nodes.core.engine import StoreBlocked
 from nodes.core.host import Host
 from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Mode, Resource
-from nodes.core.txn.entries import Spill, UndoSpill, encode
+from nodes.core.txn.entries import DiscardSpills, PurgeRows, Spill, UndoSpill, encode
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
+from nodes.core.txn.participant.purging import PURGED_KEYS, Purger
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import TableWrites, Write
+from nodes.sql import keys
 from nodes.sql.images import Image
 from nodes.sql.schema import Change
 from txstore.errors import ErrorInfo
@@ -47,8 +49,8 @@ Batch = list[Image] | Change  # the content of one Spill entry
 class _SpillJob:
     """Holds the entries that are still to be proposed for one transaction.
 
-    The job undoes the spills after the first `base_count`, spills the `batches`, and calls `callback`, which is None if
-    the transaction has ended. The entry that is in flight is applied when the transaction has `target_count` spills.
+    The job gives up the spills after the first `base_count`, spills the `batches`, and calls `callback`, which is None
+    if the transaction has ended. The entry in flight is applied when the transaction has `target_count` spills.
     """
 
     __slots__ = ("target_count", "base_count", "batches", "callback")
@@ -61,16 +63,17 @@ class _SpillJob:
 
 
 class Spiller:
-    """Decides when a transaction spills, and proposes its Spill and UndoSpill entries.
+    """Decides when a transaction spills, and proposes the entries that write its spills or give them up.
 
-    It belongs to one participant. A new leader undoes the spills of all transactions that are not prepared.
-    `release(txn)` frees the locks of an ended transaction when its spills are undone.
+    It belongs to one participant. A new leader gives up the spills of all transactions that are not prepared.
+    `release(txn)` frees the locks of an ended transaction when that is done.
     """
 
     def __init__(self, state: ShardState, host: Host, locks: LockTable, release: Callable[[bytes], None]) -> None:
         self._state = state
         self._host = host
         self._locks = locks
+        self.purger = Purger(state, host)
         self._release = release
         self._jobs: dict[bytes, _SpillJob] = {}
         for txn, spilled in self._state.spilled.items():
@@ -116,10 +119,10 @@ class Spiller:
         """Brings the store to the state that the step builds on, spills what is due, and calls `callback`."""
         base = active.writes.base
         spills = base.spills
-        # After a rollback to a savepoint, the later spills are undone first. They may include schema changes, and the
+        # After a rollback to a savepoint, the later spills are given up first. They may include schema changes, and the
         # images in memory fit only the earlier definitions.
         if spills < self._state.spills_of(active.txn):
-            self._run_job(active, spills, [], partial(self.prepare_step, active, callback))
+            self._run_job(active, spills, [], partial(self._on_rolled_back, active, callback))
             return
         ddl = base.ddl
         # Before a schema change, no image of a locked table may stay in memory.
@@ -131,19 +134,30 @@ class Spiller:
             return
         base.spills += len(batches)
         base.ddl = None
-        for batch in batches:
-            for table in batch.locked_ids if isinstance(batch, Change) else [batch[0].table]:
-                if table not in active.last_commits:
-                    active.last_commits[table] = self._last_commit(table)
+        for table in [] if ddl is None else ddl.locked_ids:
+            active.last_commits.setdefault(table, self._state.watches.last_commit(table))
         self._run_job(active, spills, batches, callback)
 
-    def _last_commit(self, table: int) -> int:
-        """Returns a timestamp from which on no commit has changed the table."""
-        try:
-            self._state.flush()
-            return self._state.engine.last_change(table)
-        except StoreBlocked:
-            return self._state.largest_ts
+    def _on_rolled_back(self, active: ActiveTxn, callback: Callable[[], None]) -> None:
+        """Goes on with `prepare_step`. The images that are back in memory may have been in the discarded spills, so
+        their keys are purged first.
+        """
+        entries: deque[PurgeRows] = deque()
+        for id, writes in active.writes.tables.items():
+            if id in self._state.discarded and (table := self._state.engine.table(id)) is not None:
+                types = [table.columns[position].type for position in table.primary_key]
+                written = [list(keys.decode(types, key)) for key in writes.by_key]
+                for start in range(0, len(written), PURGED_KEYS):
+                    entries.append(PurgeRows(active.txn, id, written[start : start + PURGED_KEYS]))
+        active.transition(ActiveState.SPILLING)
+        self._purge_next(active, entries, callback)
+
+    def _purge_next(self, active: ActiveTxn, entries: deque[PurgeRows], callback: Callable[[], None]) -> None:
+        if entries:
+            self.purger.purge_rows(entries.popleft(), partial(self._purge_next, active, entries, callback))
+        else:
+            active.transition(ActiveState.IDLE)
+            self.prepare_step(active, callback)
 
     def _run_job(self, active: ActiveTxn, spills: int, batches: list[Batch], callback: Callable[[], None]) -> None:
         """Goes back to the first `spills` spills and adds the `batches`. The transaction is SPILLING meanwhile."""
@@ -169,7 +183,8 @@ class Spiller:
     # -- the end of a transaction
 
     def abandon(self, txn: bytes) -> list[Resource]:
-        """Starts to undo the spills of a transaction that has ended. Returns the locks that it keeps until then."""
+        """Starts to give up the spills of a transaction that has ended. Returns the locks that it keeps until then."""
+        self.purger.cancel(txn)
         job = self._jobs.get(txn)
         if job is not None:
             job.base_count = 0
@@ -187,27 +202,11 @@ class Spiller:
     # -- entries
 
     def resume(self) -> None:
-        """Continues the jobs whose entries are applied. The rows of an aborted transaction are undone more slowly, by
-        `tick`.
-        """
+        """Continues the jobs whose entries are applied."""
         if self._state.has_unwritten_ddl:
             return
         for txn, job in list(self._jobs.items()):
-            count = self._state.spills_of(txn)
-            # It costs little to end the job, or to undo a schema change.
-            is_cheap = not count or count in self._state.spilled[txn].ddl
-            if count == job.target_count and (job.callback is not None or is_cheap):
-                self._advance(txn, job)
-
-    def tick(self) -> None:
-        """Undoes one spill of each aborted transaction, so that a large rollback does not slow other users down.
-
-        Measured with three nodes on two cores: at full speed, a rollback takes half the time, but the p99 of other
-        users' writes is 800 ms instead of 80.
-        """
-        self.resume()  # the store may have been blocked
-        for txn, job in self._jobs.items():
-            if job.callback is None and 0 < self._state.spills_of(txn) == job.target_count:
+            if self._state.spills_of(txn) == job.target_count:
                 self._advance(txn, job)
 
     def _start(self, txn: bytes, job: _SpillJob) -> None:
@@ -218,8 +217,9 @@ class Spiller:
         """Proposes the job's next entry, or ends the job if none is left."""
         count = self._state.spills_of(txn)
         if count > job.base_count:
-            job.target_count = count - 1
-            self._host.propose(encode(UndoSpill(txn, count)))
+            # A schema change is undone alone. So is a single spill of rows, which takes little time.
+            kept = job.target_count = min(count - 1, max(job.base_count, max(self._state.spilled[txn].ddl, default=0)))
+            self._host.propose(encode(UndoSpill(txn, count) if kept == count - 1 else DiscardSpills(txn, kept)))
         elif job.batches:
             job.target_count = job.base_count = count + 1
             self._host.timestamp(partial(self._spill, txn, count + 1, job.batches.popleft()))

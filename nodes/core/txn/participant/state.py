@@ -30,11 +30,15 @@ from nodes.core.txn.entries import (
     AbortTxn,
     AdvanceWatermarks,
     CommitTxn,
+    DiscardSpills,
     EndTxn,
     OutcomeRecord,
     PrepareTxn,
+    PurgeRows,
+    PurgeSpill,
     ShardEntry,
     Spill,
+    SpillEntry,
     UndoSpill,
     UnprepareTxn,
     decode_outcome,
@@ -66,7 +70,8 @@ class ShardState:
     """Holds a shard's replicated state on one replica: the store, and the applied entries that it lacks so far.
 
     `engine` is the store. The `prepared` transactions, and those that have `spilled` uncommitted writes to the store,
-    are also kept in memory. `watermarks`, `applied` and `epoch` reflect the last applied entry, even if it is not
+    are also kept in memory, and so are the timestamps of the `discarded` spills, by table (purging.py).
+    `watermarks`, `applied` and `epoch` reflect the last applied entry, even if it is not
     written yet. `split` is set once the shard has retired. `on_flush` lets a split repeat each write in the children's
     stores.
     """
@@ -76,6 +81,9 @@ class ShardState:
         self.engine = engine
         self.prepared: dict[bytes, PrepareTxn] = {txn: decode_prepared(record) for txn, record in engine.prepared()}
         self.spilled = engine.spilled()
+        self.discarded: dict[int, dict[int, None]] = {}
+        for table, ts in engine.discarded():
+            self.discarded.setdefault(table, {})[ts] = None
         self.applied = engine.applied
         self.epoch = engine.epoch
         self.watermarks = engine.watermarks
@@ -137,7 +145,7 @@ class ShardState:
         return decoded
 
     def _on_split(self, split: Split | None) -> None:
-        if split is not None and (self.prepared or self.spilled or self.largest_ts > split.ts):
+        if split is not None and (self.prepared or self.spilled or self.discarded or self.largest_ts > split.ts):
             raise ReplicaStopped(f"{self.group}: it has split before all its transactions had ended")
         self.split = split
         if split is not None:
@@ -198,6 +206,17 @@ class ShardState:
         """Flushes if the fragments might read unwritten changes."""
         if self._backlog or self._write_buffer.overlaps(fragments):
             self.flush()
+
+    def flush_spills(self) -> None:
+        """Flushes if the store lacks an entry that changes spills."""
+        if self._backlog or self._write_buffer.is_full:
+            self.flush()
+
+    def has_foreign_spills(self, table: int, txn: bytes) -> bool:
+        """Returns whether the table's current rows may include uncommitted ones that are not those of `txn`."""
+        return table in self.discarded or any(
+            table in spilled.tables for owner, spilled in self.spilled.items() if owner != txn
+        )
 
     def may_have_any(self, names: tuple[str, ...], ts: int) -> bool:
         """Returns whether an object in the catalog may have one of the names at `ts`. A plan that needs them absent is
@@ -277,7 +296,8 @@ class ShardState:
     @property
     def is_idle(self) -> bool:
         """Returns whether no transaction is unfinished, and nothing has to be written or deleted."""
-        return not (self.prepared or self.spilled or self._needs_gc) and self.applied == self.engine.applied
+        has_spills = self.spilled or self.discarded
+        return not (self.prepared or has_spills or self._needs_gc) and self.applied == self.engine.applied
 
     def tick(self, now: int) -> None:
         """Flushes when that is due, and deletes a batch of the data below the written watermarks."""
@@ -324,6 +344,10 @@ class ShardState:
             self._on_spill(entry)
         elif isinstance(entry, UndoSpill):
             self._on_undo_spill(entry)
+        elif isinstance(entry, DiscardSpills):
+            self._on_discard(entry)
+        elif isinstance(entry, PurgeSpill | PurgeRows):
+            self._on_purge(entry)
         elif isinstance(entry, UnprepareTxn):
             self._remove_prepared(entry.txn)
         elif self.split is None:  # a late entry must not change what the children begin with
@@ -351,7 +375,7 @@ class ShardState:
         if entry.commit:
             self._write_buffer.change(prepared.ddl, prepared.images, prepared.locks, entry.commit_ts)
             if (spilled := self.spilled.pop(entry.txn, None)) is not None:
-                self._write_buffer.publish(entry, bool(spilled.ddl))
+                self._write_buffer.publish(entry, spilled)
                 for table in sorted(spilled.tables):
                     self.watches.record(table, entry.commit_ts)
             if prepared.ddl is not None:
@@ -393,6 +417,7 @@ class ShardState:
         spilled.count += 1
         if entry.ddl is None:
             spilled.tables.add(entry.images[0].table)
+            spilled.rows[entry.number] = entry.images[0].table, entry.ts
             if self.on_rows is not None:
                 self.on_rows(entry.images)
         else:
@@ -405,11 +430,34 @@ class ShardState:
         if spilled is None or entry.number != spilled.count:
             raise ReplicaStopped(f"{self.group}: spill {entry.number} of {entry.txn.hex()} is not its newest one")
         spilled.count -= 1
+        spilled.rows.pop(entry.number, None)
         if not spilled.count:
             del self.spilled[entry.txn]
         self._write_buffer.spill(entry, spilled)
         # This comes last, because the buffer looks up whether the undone spill was a schema change.
         spilled.ddl.discard(entry.number)
+
+    def _on_discard(self, entry: DiscardSpills) -> None:
+        spilled = self.spilled.get(entry.txn)
+        if spilled is None or not max(spilled.ddl, default=0) <= entry.kept < spilled.count:
+            raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} cannot discard its spills after {entry.kept}")
+        spills = [spilled.rows.pop(number) for number in range(entry.kept + 1, spilled.count + 1)]
+        for table, ts in spills:
+            self.discarded.setdefault(table, {})[ts] = None
+        spilled.count = entry.kept
+        if not spilled.count:
+            del self.spilled[entry.txn]
+        self._write_buffer.clean_up(entry, {table for table, _ in spills})
+
+    def _on_purge(self, entry: PurgeSpill | PurgeRows) -> None:
+        discarded = self.discarded.get(entry.table)
+        if discarded is None:
+            return  # a PurgeSpill has finished this table meanwhile
+        if isinstance(entry, PurgeSpill):
+            discarded.pop(entry.ts, None)
+            if not discarded:
+                del self.discarded[entry.table]
+        self._write_buffer.clean_up(entry, {entry.table})
 
     def _on_advance_watermarks(self, entry: AdvanceWatermarks) -> None:
         watermarks = self.watermarks
@@ -469,7 +517,7 @@ class WriteBuffer:
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
         # These are in log order. A tuple is a commit as (ddl, images, commit_ts), and an EndTxn commits spills.
-        self._changes: list[tuple[Change | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
+        self._changes: list[tuple[Change | None, Sequence[Image], int] | SpillEntry | EndTxn] = []
         self.image_count = 0  # as `_weight`, but each spill or undo counts as MAX_IMAGES
         self._weight = 0
 
@@ -501,10 +549,19 @@ class WriteBuffer:
             self._undone.add(spilled)
         self.has_spilled_ddl |= entry.number in spilled.ddl
 
-    def publish(self, entry: EndTxn, has_ddl: bool) -> None:
-        """Adds the commit of a transaction's spills."""
+    def clean_up(self, entry: DiscardSpills | PurgeSpill | PurgeRows, tables: set[int]) -> None:
+        """Adds an entry that discards or purges spills in these tables. It makes the buffer full, like a spill."""
         self._changes.append(entry)
-        self.has_ddl |= has_ddl
+        self.image_count += MAX_IMAGES
+        self._weight += MAX_IMAGES if isinstance(entry, PurgeSpill) else 0
+        self.rows.update([(table, b"") for table in tables])
+
+    def publish(self, entry: EndTxn, spilled: SpillInfo) -> None:
+        """Adds the commit of a transaction's spills. It makes the buffer full, because its locks may not name them."""
+        self._changes.append(entry)
+        self.image_count += MAX_IMAGES
+        self.rows.update([(table, b"") for table in spilled.tables])
+        self.has_ddl |= bool(spilled.ddl)
 
     @property
     def is_full(self) -> bool:
@@ -568,6 +625,12 @@ class WriteBuffer:
                 engine.spill(change.txn, change.number, change.images, change.ts)
             elif isinstance(change, UndoSpill):
                 engine.undo_spill(change.txn, change.number)
+            elif isinstance(change, DiscardSpills):
+                engine.discard_spills(change.txn, change.kept)
+            elif isinstance(change, PurgeSpill):
+                engine.purge_spill(change.table, change.ts)
+            elif isinstance(change, PurgeRows):
+                engine.purge_rows(change.table, change.keys)
             else:
                 _commit(engine, *change)
 

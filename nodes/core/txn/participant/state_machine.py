@@ -21,6 +21,8 @@ from nodes.core.txn.entries import (
     CommitTxn,
     EndTxn,
     PrepareTxn,
+    PurgeRows,
+    PurgeSpill,
     ShardEntry,
     UnprepareTxn,
     encode,
@@ -202,7 +204,8 @@ class Shard:
 
     def tick(self) -> None:
         if self.leadership is not None:
-            self.leadership.participant.spiller.tick()
+            self.leadership.participant.spiller.resume()  # the store may have been blocked
+            self.leadership.participant.spiller.purger.tick()
             self.leadership.participant.tick()
             self.leadership.snapshots.tick()
             self.leadership.sequences.tick()
@@ -313,6 +316,8 @@ class Shard:
         elif isinstance(entry, AbortTxn):
             leadership.participant.on_aborted(entry)
             self._answer_fences(leadership, entry.txn)
+        elif isinstance(entry, PurgeSpill | PurgeRows):
+            leadership.participant.spiller.purger.on_applied(entry)
         # A transaction can still be prepared after an AbortTxn, which a fence logs at its anchor
         # (docs/architecture/transactions.md#two-phase-commit).
         if isinstance(entry, EndTxn | CommitTxn | AbortTxn | UnprepareTxn) and entry.txn not in self.state.prepared:

@@ -28,10 +28,14 @@ class Watches:
 
     def add(self, watch: WatchTable, now: int) -> None:
         """Makes the watch due if its table may have changed since `watch.ts`, and otherwise keeps it."""
-        if max(self._low_water_ts, self._changed_at.get(watch.table, 0)) > watch.ts:
+        if self.last_commit(watch.table) > watch.ts:
             self.due.append((watch.gateway, watch.request_id))
         else:
             self._waiting.setdefault(watch.table, {})[watch.gateway, watch.request_id] = now + WATCH_TTL_TICKS
+
+    def last_commit(self, table: int) -> int:
+        """Returns a timestamp after which no applied commit has changed the table."""
+        return max(self._low_water_ts, self._changed_at.get(table, 0))
 
     def record(self, table: int, commit_ts: int) -> None:
         """Notes a commit to `table`, which makes all its watches due."""

@@ -34,7 +34,7 @@ class SpillingShard(ShardReplica):
         return self.drain()
 
     def undo(self) -> None:
-        while self.machine.state.spilled:
+        while self.machine.state.spilled or self.machine.state.discarded:
             self.advance(1)
             self.drain()
 

@@ -14,7 +14,7 @@ from nodes.core import limits
 from nodes.core.engine import SpillInfo, StoreBlocked
 from nodes.core.entry import Entry
 from nodes.core.locks import Mode
-from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, Spill, UndoSpill, encode
+from nodes.core.txn.entries import AdvanceWatermarks, DiscardSpills, EndTxn, PrepareTxn, Spill, UndoSpill, encode
 from nodes.core.txn.messages import Finish, Outcome, RefusalCause, Refused, StepResponse, Voted
 from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.state import WriteBuffer
@@ -86,10 +86,10 @@ def test_the_history_before_the_spills_stays_until_the_horizon_passes_the_commit
     assert not list(shard.engine._main.execute("SELECT 1 FROM engine_hidden"))
 
 
-def test_a_rollback_to_a_savepoint_undoes_only_the_later_spills(shard: SpillingShard) -> None:
+def test_a_rollback_to_a_savepoint_discards_only_the_later_spills(shard: SpillingShard) -> None:
     shard.step(3, writes("DELETE FROM t2_1"), saved=(2,))
     assert len(shard.step(4, select(1), saved=(2,))) == 2
-    assert shard.step(5, select(1), keep=2) == [UndoSpill(TXN, 4), UndoSpill(TXN, 3)]
+    assert shard.step(5, select(1), keep=2) == [DiscardSpills(TXN, 2)]
     assert [reply.rows[0].rows for reply in shard.host.take_sent(StepResponse)] == [[], [], [[1, 101]]]
 
 
@@ -98,8 +98,8 @@ def test_a_step_that_is_not_kept_is_never_spilled(shard: SpillingShard) -> None:
     assert shard.step(4, select(5), keep=2) == []
 
 
-def test_a_prepare_first_undoes_the_spills_that_it_does_not_keep(shard: SpillingShard) -> None:
-    assert [type(entry) for entry in shard.step(3, keep=0, finish=Finish.PREPARE)] == [UndoSpill, UndoSpill, PrepareTxn]
+def test_a_prepare_first_discards_the_spills_that_it_does_not_keep(shard: SpillingShard) -> None:
+    assert [type(entry) for entry in shard.step(3, keep=0, finish=Finish.PREPARE)] == [DiscardSpills, PrepareTxn]
 
 
 def test_rows_can_exchange_their_keys_across_spills(shard: SpillingShard) -> None:
@@ -108,12 +108,11 @@ def test_rows_can_exchange_their_keys_across_spills(shard: SpillingShard) -> Non
     assert [row[:2] for row in rows_at(shard.engine, 50)] == [[1, 7], [2, 7], [3, 202], [4, 101]]
 
 
-def test_a_wound_undoes_one_spill_a_tick_while_the_older_transaction_waits(shard: SpillingShard) -> None:
+def test_a_wound_frees_all_rows_with_one_entry(shard: SpillingShard) -> None:
     shard.receive(execute(OLDER, select(1)))
     assert [refusal.cause for refusal in shard.host.take_sent(Refused)] == [RefusalCause.WOUNDED]
-    assert (shard.apply(), shard.locks.held_by(TXN)) == ([UndoSpill(TXN, 2)], {TABLE: Mode.X})
-    shard.advance(1)
-    assert [type(entry) for entry in shard.apply()] == [UndoSpill, PrepareTxn]
+    assert [type(entry) for entry in shard.apply()] == [DiscardSpills, PrepareTxn]
+    shard.drain()
     assert shard.host.take_sent(Voted)[0].rows[0].rows == [[1, 100]]
 
 
@@ -170,10 +169,11 @@ def test_a_transaction_with_spills_cannot_end_as_one_that_only_read(shard: Spill
 
 
 @pytest.mark.parametrize(
-    "entry", [UndoSpill(TXN, 1), UndoSpill(OLDER, 1), Spill(TXN, 2, 30, [Image(2, [3], 22, None)])]
+    "entry",
+    [UndoSpill(TXN, 1), UndoSpill(OLDER, 1), DiscardSpills(TXN, 2), Spill(TXN, 2, 30, [Image(2, [3], 22, None)])],
 )
 def test_an_entry_out_of_turn_stops_the_replica(shard: SpillingShard, entry: Any) -> None:
-    with pytest.raises(ReplicaStopped, match="is not its"):
+    with pytest.raises(ReplicaStopped, match=r"is not its|cannot discard"):
         shard.append(encode(entry))
 
 
