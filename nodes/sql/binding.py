@@ -42,7 +42,7 @@ from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
-from nodes.sql.values.text_format import is_small_number, reader
+from nodes.sql.values.text_format import fits_int, reader
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge
 from txstore.protocol.limits import MAX_PARAMETERS
 from txstore.protocol.requests import Column, Description, Params, TimeSettings, Value
@@ -490,95 +490,129 @@ def _is_checked_first(plan: QueryPlan) -> bool:
 def _has_integer_literals(plan: QueryPlan) -> bool:
     """Returns whether this is a template whose literals are all INT or BIGINT, without a cast that may fail.
 
-    Any number of up to nine digits is then a valid value, so `Binder.literals_of` need not convert it.
+    Any number that `fits_int` is then a valid value, so `Binder.literals_of` need not convert it.
     """
     if plan.template is None or plan.template.casts.current:
         return False
     return {INT, BIGINT}.issuperset(plan.parameters[-len(plan.template.literals) :])
 
 
-class Binder:
-    """Holds a plan of any kind together with everything that binding can compute in advance.
+class DataBinder:
+    """Binds a plan that reads or writes rows. The shards confirm its `grants`, unless these are empty."""
 
-    `base` is the plan, or that of an explained statement. The other public attributes are those of a `QueryPlan`, and
-    are empty for a kind that lacks them.
+    def __init__(self, plan: QueryPlan | MaintenancePlan, grants: EntryVersions) -> None:
+        self._plan = plan
+        self._grants = grants
+        self._granting_ids = tuple([id for _, id, _ in plan.grants])
+        self._reads_only = plan.kind in (PlanKind.SELECT, PlanKind.JUDGE_UNDO) and not plan.changed
+        self._columns = plan.columns if isinstance(plan, QueryPlan) else ()
+        self._merge = MergePlan(tuple([at for at, column in enumerate(self._columns) if types.decoder(column.type)]))
+        self._pushdown: SearchBinder | InsertBinder | None = None
+        if isinstance(plan, QueryPlan) and isinstance(plan.pushdown, SearchPlan):
+            self._pushdown = SearchBinder(plan, plan.pushdown, self._merge)
+        elif isinstance(plan, QueryPlan) and isinstance(plan.pushdown, InsertPlan):
+            self._pushdown = InsertBinder(plan, plan.pushdown, self._merge)
+
+    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
+        plan = self._plan
+        if self._pushdown is not None:
+            bound = self._pushdown.bind(statement, values, shards, expect_rows)
+        else:
+            bound = BoundStatement(plan.kind, {}, self._merge, self._columns, expect_rows)
+        if (gathered := plan.gathered) is not None:
+            bound.gathered = GatherStatement(_with_row_count(gathered, values), values, plan.entries)
+        bound.reads_only = self._reads_only
+        bound.catalog = plan.catalog
+        bound.grants = self._grants
+        bound.granting_ids = self._granting_ids
+        if absent := plan.absent:
+            bound.absent = absent
+            for fragment in bound.fragments.values():
+                fragment.absent = absent
+            if bound.gathered is not None:
+                bound.gathered.absent = absent
+        return bound
+
+
+class ExplainBinder:
+    """Binds the query of an EXPLAIN, and marks it as explained."""
+
+    def __init__(self, plan: ExplainPlan) -> None:
+        self._plan = plan
+        self._query = DataBinder(plan.query, [])
+
+    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
+        plan = self._plan
+        pushdown = plan.query.pushdown
+        bound = self._query.bind(statement, values, shards, expect_rows)
+        bound.reads_only = bound.reads_only or not plan.is_carried_out
+        bound.is_explained = True
+        bound.is_carried_out = plan.is_carried_out
+        bound.explain_format = plan.format
+        bound.searched_table = pushdown.table if isinstance(pushdown, SearchPlan) else None
+        return bound
+
+
+class ConstraintsBinder:
+    """Binds SET CONSTRAINTS, which has no values."""
+
+    def __init__(self, plan: ConstraintsPlan) -> None:
+        self._constraints = plan.constraints, plan.defers
+
+    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
+        bound = BoundStatement(PlanKind.CONSTRAINTS, {}, MergePlan(), (), expect_rows, reads_only=True)
+        bound.constraints = self._constraints
+        return bound
+
+
+class DdlBinder:
+    """Binds a schema change, which is planned only when it runs."""
+
+    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
+        return BoundStatement(PlanKind.DDL, {}, MergePlan(), (), expect_rows)
+
+
+def _binder_for(plan: Plan) -> DataBinder | ExplainBinder | ConstraintsBinder | DdlBinder:
+    match plan:
+        case QueryPlan():
+            return DataBinder(plan, plan.grants if _is_checked_first(plan) else [])
+        case ExplainPlan():
+            return ExplainBinder(plan)
+        case MaintenancePlan():
+            return DataBinder(plan, [])
+        case ConstraintsPlan():
+            return ConstraintsBinder(plan)
+        case DdlStatementPlan():
+            return DdlBinder()
+
+
+def _labels_of(plan: StatementPlan) -> PlanLabels:
+    if isinstance(plan, QueryPlan):
+        return PlanLabels(plan.generic_text, plan.namespace, plan.outline, plan.wanted_indexes)
+    return PlanLabels(plan.generic_text, plan.namespace)
+
+
+class Binder:
+    """Holds a plan with all that binding can compute in advance. It converts the parameters, and leaves the rest to the
+    binder for the plan's type.
+
+    `base` is the plan, or that of an explained query. It has a `template` if literals have become its last parameters.
     """
 
     def __init__(self, plan: Plan) -> None:
+        base = plan.query if isinstance(plan, ExplainPlan) else plan
+        query = base if isinstance(base, QueryPlan) else None
         self.plan = plan
-        self.base: StatementPlan = plan.query if isinstance(plan, ExplainPlan) else plan
+        self.base: StatementPlan = base
+        self.template = None if query is None else query.template
         self.size = 0  # the memory that a cache of plans counts for it, in bytes
         self.valid_version = -1  # the catalog version for which the plan was last found valid
-        self.columns: tuple[Column, ...] = ()
-        self.template: Template | None = None
-        self.changed: list[str] = []
-        self.entries: EntryVersions = []
-        self.denial: ErrorInfo | None = None
-        self.pushdown: SearchBinder | InsertBinder | None = None
-        base = self.base
-        names = base.names if isinstance(base, QueryPlan) else None
-        self.arguments = ParameterEncoder(base.parameters, names, base.times)
+        self.arguments = ParameterEncoder(base.parameters, None if query is None else query.names, base.times)
         # A parameter of a type that the engine does not know may be an array, whose elements the gateway must count.
         self.has_lists = any(type_name not in types.NATIVE.values() for type_name in base.parameters)
-        self._kind = PlanKind.DDL
-        self._reads_only = False
-        self._gathered: GatherPlan | None = None
-        self._constraints: tuple[tuple[str, ...], bool] | None = None
-        self._explain: ExplainPlan | None = None
-        self._merge = MergePlan()
-        self._catalog = -1
-        self._absent: tuple[str, ...] = ()
-        self._grants: EntryVersions = []
-        self._granting_ids: tuple[int, ...] = ()
-        self._text = base.text
-        self._zone = base.times.zone
-        self._labels = PlanLabels(base.generic_text, base.namespace)
-        self._has_integer_literals = False
-        self._take(plan)
-
-    def _take(self, plan: Plan) -> None:
-        """Takes what the plan's kind adds, so that `bind` need not ask for the kind."""
-        match plan:
-            case QueryPlan():
-                self._take_query(plan)
-                self._grants = plan.grants if _is_checked_first(plan) else []
-            case ExplainPlan():
-                self._take_query(plan.query)
-                self._explain = plan
-                self._reads_only = self._reads_only or not plan.is_carried_out
-            case MaintenancePlan():
-                self._take_data(plan, plan.gathered)
-            case ConstraintsPlan():
-                self._kind = PlanKind.CONSTRAINTS
-                self._constraints = plan.constraints, plan.defers
-                self._reads_only = True
-            case DdlStatementPlan():
-                self._kind = PlanKind.DDL
-
-    def _take_data(self, plan: DataPlan, gathered: GatherPlan | None) -> None:
-        self.changed = plan.changed
-        self.entries = plan.entries
-        self.denial = plan.denial
-        self._kind = plan.kind
-        self._reads_only = plan.kind in (PlanKind.SELECT, PlanKind.JUDGE_UNDO) and not plan.changed
-        self._gathered = gathered
-        self._catalog = plan.catalog
-        self._absent = plan.absent
-        self._granting_ids = tuple([id for _, id, _ in plan.grants])
-
-    def _take_query(self, plan: QueryPlan) -> None:
-        self._take_data(plan, plan.gathered)
-        self.columns = plan.columns
-        self.template = plan.template
-        self._merge = MergePlan(
-            tuple([position for position, column in enumerate(plan.columns) if types.decoder(column.type)])
-        )
-        self._labels = PlanLabels(plan.generic_text, plan.namespace, plan.outline, plan.wanted_indexes)
-        self._has_integer_literals = _has_integer_literals(plan)
-        if isinstance(plan.pushdown, SearchPlan):
-            self.pushdown = SearchBinder(plan, plan.pushdown, self._merge)
-        elif plan.pushdown is not None:
-            self.pushdown = InsertBinder(plan, plan.pushdown, self._merge)
+        self._has_integer_literals = query is not None and _has_integer_literals(query)
+        self._labels = _labels_of(base)
+        self._for_type = _binder_for(plan)
 
     def bind(
         self,
@@ -596,32 +630,10 @@ class Binder:
         -1 unless the statement must have that row count. Raises BadRequest for missing or invalid parameters.
         """
         values = self.arguments.values(params, now, statement_us, as_text)
-        if self.pushdown is not None:
-            bound = self.pushdown.bind(statement, values, shards, expect_rows)
-        else:
-            bound = BoundStatement(self._kind, {}, self._merge, self.columns, expect_rows)
-            bound.constraints = self._constraints
-        if self._gathered is not None:
-            bound.gathered = GatherStatement(_with_row_count(self._gathered, values), values, self.entries)
-        bound.reads_only = self._reads_only
-        bound.text = self._text
+        bound = self._for_type.bind(statement, values, shards, expect_rows)
+        bound.text = self.base.text
         bound.labels = self._labels
-        bound.catalog = self._catalog
-        if self._absent:
-            bound.absent = self._absent
-            for fragment in bound.fragments.values():
-                fragment.absent = self._absent
-            if bound.gathered is not None:
-                bound.gathered.absent = self._absent
-        bound.grants = self._grants
-        bound.granting_ids = self._granting_ids
-        bound.zone = self._zone
-        if (explain := self._explain) is not None:
-            pushdown = explain.query.pushdown
-            bound.is_explained = True
-            bound.is_carried_out = explain.is_carried_out
-            bound.explain_format = explain.format
-            bound.searched_table = pushdown.table if isinstance(pushdown, SearchPlan) else None
+        bound.zone = self.base.times.zone
         return bound
 
     def literals_of(self, text: SplitText) -> list[str] | None:
@@ -633,7 +645,7 @@ class Binder:
         template = self.template
         assert template is not None, "only a template has literals"
         texts = text.values(template)
-        if texts is None or (self._has_integer_literals and all(map(is_small_number, texts))):
+        if texts is None or (self._has_integer_literals and all(map(fits_int, texts))):
             return texts
         if not self._takes_literals(texts, template.casts):
             return None
@@ -661,18 +673,21 @@ class Binder:
         It waits for the newest catalog, because no shard checks its plan.
         """
         plan = self.base
-        gathered = self._gathered
-        columns = self.columns if self._explain is None else EXPLAIN_COLUMNS[self._explain.format]
+        columns = plan.columns if isinstance(plan, QueryPlan) else ()
+        if isinstance(self.plan, ExplainPlan):
+            columns = EXPLAIN_COLUMNS[self.plan.format]
         bound = BoundStatement(PlanKind.SELECT, {}, MergePlan(), columns, -1, reads_only=True)
         bound.text = plan.text
         bound.labels = PlanLabels(plan.generic_text, plan.namespace)
         # Any value but -1 makes the gateway ask `s0` (`BoundStatement.catalog`).
         bound.catalog = 0
         parameters = plan.parameters[: -len(self.template.literals)] if self.template else plan.parameters
-        reads_catalogs = gathered is not None and gathered.reads_catalogs
-        only_session = gathered is not None and gathered.has_effects and not self.entries
-        may_have_effects = gathered is not None and (
-            gathered.runs_code or gathered.has_effects or gathered.sets_sequences or bool(gathered.sequences)
-        )
-        bound.description = Description(parameters, reads_catalogs, plan.type_ids, only_session, may_have_effects)
+        bound.description = Description(parameters, False, plan.type_ids, False, False)
+        if isinstance(plan, (QueryPlan, MaintenancePlan)) and (gathered := plan.gathered) is not None:
+            only_session = gathered.has_effects and not plan.entries
+            uses_sequences = gathered.sets_sequences or bool(gathered.sequences)
+            may_have_effects = gathered.runs_code or gathered.has_effects or uses_sequences
+            bound.description = Description(
+                parameters, gathered.reads_catalogs, plan.type_ids, only_session, may_have_effects
+            )
         return bound

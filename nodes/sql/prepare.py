@@ -233,7 +233,7 @@ class PlanCache:
 def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
     """Returns whether the plan still holds for this catalog. If so, the binder remembers the catalog's version."""
     plan = binder.base
-    for name, id, version in binder.entries + plan.database:
+    for name, id, version in plan.entries + plan.database if isinstance(plan, DataPlan) else plan.database:
         entry = catalog.table(name)
         if entry is None:
             if id:  # a built-in database may lack its entry, and then has the id 0
@@ -291,8 +291,9 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     """Binds one statement, and adds what its request and its session say about it. Raises StoreError."""
     if statement.is_described:
         return binder.describe()
-    if binder.denial is not None:
-        raise StoreError.of(binder.denial)
+    plan = binder.base
+    if isinstance(plan, DataPlan) and plan.denial is not None:
+        raise StoreError.of(plan.denial)
     if binder.arguments.has_bytes and not statement.from_json and not statement.as_text:
         binder.arguments.refuse_base64(statement.params)
     now_us = statement.now_us or now_us
@@ -302,11 +303,13 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     add_options(bound, statement)
     if statement.page is not None or statement.in_pages:
         _choose_paging(statement, bound)
+    if not isinstance(plan, DataPlan):
+        return bound
     # The caller knows the user, and refuses these uses (`check_reserved_table`, `refuse_locks_on_system_tables`).
-    for name in binder.changed:
+    for name in plan.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
             bound.reserved_table = name
-    for name, _, _ in binder.entries:
+    for name, _, _ in plan.entries:
         if name in COORDINATION_TABLES and not statement.is_internal:
             bound.unlockable_table = name
         if name.startswith(SYSTEM_PREFIX) or (name in PRIVATE_TABLES and not statement.is_internal):

@@ -65,7 +65,7 @@ class KnownStatement:
         template = binder.template
         self.is_read = bound.reads_only  # it takes no locks
         self._is_simple_read = bound.reads_only and (bound.gathered is None or _is_inline_read(bound.gathered.plan))
-        self.columns = list(binder.columns)
+        self.columns = list(bound.columns)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
         self.declined = 0  # how many of its latest runs in a row have declined
         self._binder = binder

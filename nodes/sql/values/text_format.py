@@ -110,6 +110,12 @@ _READERS: dict[str, Converter] = {
 }
 
 
+def fits_int(text: str) -> bool:
+    """Works like `is_small_number`, but also takes such a number with a minus, unless it begins with 0."""
+    digits = text[1:] if text[:1] == "-" and text[1:2] != "0" else text
+    return len(digits) < 10 and digits.isascii() and digits.isdigit()
+
+
 def is_small_number(text: str) -> bool:
     """Returns whether the text has only digits, and at most nine. Such a number always fits an INT, so callers can skip
     the general parser for it.
@@ -127,7 +133,7 @@ def reader(type: str, times: TimeSettings) -> Converter:
     safe_digits = {schema.SMALLINT: 4, schema.INT: 9, schema.BIGINT: 9}.get(type, 0)  # such a number always fits
 
     def convert(value: Value) -> Value:
-        if isinstance(value, str) and len(value) <= safe_digits and is_small_number(value):
+        if isinstance(value, str) and len(value) <= safe_digits and fits_int(value):
             return int(value)
         if value is not None and not isinstance(value, str):
             raise BadRequest("the parameters of this statement must be texts", sqlstate="22P02")
