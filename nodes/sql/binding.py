@@ -25,7 +25,6 @@ from nodes.sql.plans.inline import MAX_INSERTED_ROWS, InlineInsert
 from nodes.sql.plans.kinds import (
     EXPLAIN_COLUMNS,
     ConstraintsPlan,
-    DataPlan,
     DdlStatementPlan,
     EntryVersions,
     ExplainPlan,
@@ -34,7 +33,6 @@ from nodes.sql.plans.kinds import (
     PlanKind,
     QueryPlan,
     StatementPlan,
-    Template,
 )
 from nodes.sql.plans.pushdown import InsertPlan, KeyRoute, SearchPlan, ShardSql
 from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, TableDef
@@ -43,9 +41,9 @@ from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
 from nodes.sql.values.text_format import fits_int, reader
-from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, StoreError, TooLarge
+from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.limits import MAX_PARAMETERS
-from txstore.protocol.requests import Column, Description, Params, TimeSettings, Value
+from txstore.protocol.requests import Description, Params, TimeSettings, Value
 
 IS_SEEN = "is_seen"  # an SQL function of the shards; see `version_conditions`
 MAX_LOCKED_KEYS = 1_000  # a statement that names more keys locks a shorter key prefix, or the whole table, instead
@@ -456,23 +454,19 @@ def placeholders(width: int, rows: int, before: int) -> str:
     return ", ".join([f"({group})" for group in groups])
 
 
-def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
+def _with_row_count(plan: GatherPlan, inline_plan: InlineInsert, values: list[Value]) -> GatherPlan:
     """Returns the plan of an `INSERT … SELECT * FROM unnest($1, …)`, adapted to the length of the arrays in `values`.
-    Other plans stay as they are.
 
     The length tells how many values the INSERT takes from each sequence, so that no trial run has to count them. The
-    result lacks its inline plan if only PostgreSQL can evaluate these arrays.
+    result lacks its `inline_plan` if only PostgreSQL can evaluate these arrays.
     """
-    inline_plan = plan.inline_plan
-    if isinstance(inline_plan, InlineInsert) and inline_plan.arrays:
-        counts = {len(values[position]) if isinstance(values[position], list) else 0 for position in inline_plan.arrays}
-        count = counts.pop()
-        # PostgreSQL evaluates arrays that differ in length, are empty or no lists, or have several dimensions.
-        if counts or not count or any(list in map(type, values[position]) for position in inline_plan.arrays):
-            return replace(plan, inline_plan=None)
-        sequences = plan.sequences_for(count, is_inline=True)
-        return replace(plan, inline_plan=inline_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
-    return plan
+    counts = {len(values[position]) if isinstance(values[position], list) else 0 for position in inline_plan.arrays}
+    count = counts.pop()
+    # PostgreSQL evaluates arrays that differ in length, are empty or no lists, or have several dimensions.
+    if counts or not count or any(list in map(type, values[position]) for position in inline_plan.arrays):
+        return replace(plan, inline_plan=None)
+    sequences = plan.sequences_for(count, is_inline=True)
+    return replace(plan, inline_plan=inline_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
 
 
 def _is_checked_first(plan: QueryPlan) -> bool:
@@ -520,7 +514,9 @@ class DataBinder:
         else:
             bound = BoundStatement(plan.kind, {}, self._merge, self._columns, expect_rows)
         if (gathered := plan.gathered) is not None:
-            bound.gathered = GatherStatement(_with_row_count(gathered, values), values, plan.entries)
+            if isinstance(inline_plan := gathered.inline_plan, InlineInsert) and inline_plan.arrays:
+                gathered = _with_row_count(gathered, inline_plan, values)
+            bound.gathered = GatherStatement(gathered, values, plan.entries)
         bound.reads_only = self._reads_only
         bound.catalog = plan.catalog
         bound.grants = self._grants

@@ -17,6 +17,7 @@ from nodes.reports.workload import WorkloadReport
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
+from txstore.errors import Unavailable
 from txstore.protocol.messages import ActivityRequest, TxnOp, TxnRequest
 
 UPDATE = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
@@ -151,9 +152,11 @@ def test_a_statement_timeout_is_counted_as_such(server: SimServer, texts: list[s
 
 @pytest.mark.parametrize("timeout_ms", ["100", "700"], ids=["on the short path", "in the general way"])
 def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: str) -> None:
-    def wait_until(read: ReadRun, deadline: int, loops: object) -> Future[None]:
+    def time_out(read: ReadRun, deadline: int) -> Future[None]:
         ended = Future[None]()
-        server.driver.env.call_later((deadline - server.driver.now) * TICK_MS, ended.resolve)
+        server.driver.env.call_later(
+            (deadline - server.driver.now) * TICK_MS, lambda: ended.resolve(Unavailable("late"))
+        )
         return ended
 
     def never_answer(*arguments: object) -> Future[None]:
@@ -165,6 +168,6 @@ def test_a_read_that_times_out_is_counted_once(server: SimServer, timeout_ms: st
     query = "SELECT balance FROM accounts WHERE id = 1"
     run(session, query)
     before = Counter(server.driver.counts.outcomes[RequestKind.READ])
-    with patch.object(ReadRun, "rows", wait_until), patch.object(server.driver.gateway.reads, "read", never_answer):
+    with patch.object(ReadRun, "start", time_out), patch.object(server.driver.gateway.reads, "read", never_answer):
         assert run(session, query) == ["57014"]
     assert Counter(server.driver.counts.outcomes[RequestKind.READ]) - before == {"timed_out": 1}

@@ -14,9 +14,13 @@ from msgspec.structs import replace
 from nodes.core.membership import MembershipAction, MembershipCommand
 from nodes.core.txn.messages import Execute, Finished
 from nodes.gateway.execution.ddl import changer
+from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.known_statements import ReadRun
+from nodes.gateway.failures.errors import StalePlan
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
+from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import MS, SECOND
@@ -24,7 +28,7 @@ from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.orders import Operator
 from tests.sim.sql_sessions import ACCOUNT, SimServer, SimSession
 from tests.support.raw_protocol import SYNC, bind, describe, execute, parse
-from txstore.errors import SnapshotTooOld
+from txstore.errors import SnapshotTooOld, Unavailable
 from txstore.protocol import relay
 
 pytestmark = pytest.mark.slow
@@ -52,8 +56,9 @@ def only(value: int) -> list[Any]:
 
 
 def on_short_path(session: SimSession, *messages: bytes | str) -> list[Any]:
+    """Runs a read twice. The second time it must need neither a request nor a transaction."""
     session.run(*messages)
-    with patch.object(SessionRunner, "run", side_effect=AssertionError):
+    with patch.object(SqlSession, "execute", side_effect=AssertionError):
         return session.run(*messages)
 
 
@@ -121,7 +126,7 @@ def test_a_known_read_stays_on_the_short_path_while_other_sessions_run_it(sql: s
             assert [reader.answers() for reader in readers] == [only(0)] * 8
 
 
-def test_a_known_read_leaves_its_errors_to_the_general_way() -> None:
+def test_a_known_read_gets_the_errors_of_its_values() -> None:
     def share(parts: bytes) -> bytes:
         return bind(parts, statement="share") + describe("P") + execute() + SYNC
 
@@ -129,6 +134,34 @@ def test_a_known_read_leaves_its_errors_to_the_general_way() -> None:
         reader.run(parse("SELECT code / $1 FROM t WHERE id = 8", "share"), SYNC)
         assert on_short_path(reader, share(b"2")) == only(4)
         assert reader.run(share(b"0"), share(b"x"), share(b"4")) == ["22012", "22P02", *only(2)]
+
+
+@pytest.mark.parametrize("begin", ["SELECT", "BEGIN", "BEGIN; UPDATE t SET n = 1 WHERE id = 2"])
+def test_the_error_of_a_known_read_is_reported_without_a_second_run(begin: str) -> None:
+    share = "SELECT code / {} FROM t WHERE id = 8"
+    with two_sessions() as (_, reader, _):
+        reader.run(share.format(1))
+        reader.run(begin)
+        assert on_short_path(reader, share.format(2)) == only(4)
+        with patch.object(Executor, "run_direct", autospec=True, side_effect=Executor.run_direct) as runs:
+            assert reader.run(share.format(0)) == ["22012"]
+        assert runs.call_count == 1
+        assert reader.run(share.format(2)) == (only(4) if begin == "SELECT" else ["25P02"])
+
+
+@reads
+@pytest.mark.parametrize("begin", ["SELECT", "BEGIN"])
+def test_a_known_read_that_is_stale_or_slow_is_restarted(sql: str, begin: str) -> None:
+    with two_sessions() as (_, reader, _):
+        reader.run(begin)
+        for failure in (StalePlan(0), Unavailable("no rows by the deadline")):
+            assert on_short_path(reader, sql) == only(0)
+            with (
+                patch.object(ReadRun, "start", AsyncMock(side_effect=failure)) as first_run,
+                patch.object(SessionRunner, "run", side_effect=AssertionError),
+            ):
+                assert reader.run(sql) == only(0)
+            assert first_run.call_count == 1
 
 
 # -- interrupts

@@ -63,7 +63,7 @@ from nodes.gateway.execution.scans import add_unions
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.state import Execution
-from nodes.gateway.execution.statements import Rows, are_direct, parts_of
+from nodes.gateway.execution.statements import Rows, are_direct, merge_on_loop, parts_of
 from nodes.gateway.execution.undoing import judge_undo, undo_rows
 from nodes.gateway.failures.errors import StalePlan, table_changed
 from nodes.gateway.failures.restarts import Reason, Restart, in_pages, mark_as_writes, reason_of, with_restarts
@@ -71,7 +71,6 @@ from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.routines.checkpoints import Recording
 from nodes.postgres.routines.replay import ReplayFailure
 from nodes.sql.fragments import ShardRows
-from nodes.sql.inline.evaluation import NeedsPostgres
 from nodes.sql.interruptions import SelectWrites, stopped_statement
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.kinds import PlanKind
@@ -149,6 +148,8 @@ class StatementRun:
         if len(self.statements) == 1 and snapshot.as_of is None and gateway.table_cache.replaces_pushdown(first):
             await self._plan_for_cached_table(first)
         access = snapshot.begin(self.bound_statements)
+        if first.outcome.failure is not None:  # the short path has made this run
+            raise first.outcome.take_failure()
         executor = Executor(gateway, access, self._user, self._deadline, snapshot.catalog_ts)
         try:
             results = await executor.run(self.bound_statements)
@@ -206,6 +207,8 @@ class StatementRun:
             executor.recorded = None
             self._outdated_snapshots = 0
             self._search = search = self._choose_search(access)
+        if (outcome := self.bound_statements[0].outcome).failure is not None:  # the short path has made this run
+            raise outcome.take_failure()
         earlier_effects = access.effects
         results = await searcher.run(search, self.bound_statements)
         if replay is None or executor.recorded is None:
@@ -275,6 +278,8 @@ class StatementRun:
         match reason_of(failure):
             case Reason.SNAPSHOT_TOO_OLD if snapshot.max_staleness_ms:
                 snapshot.give_up_staleness()
+            case Reason.NOT_SHORT:
+                pass
             case Reason.WRITES if not snapshot.may_turn_into_write:
                 return False
             case _:
@@ -309,6 +314,8 @@ class StatementRun:
                 if search is Search.BY_KEY and _runs_code(self.bound_statements[0]):
                     self._search = None
                     return True  # it keeps its plan, which has the seed of its random values
+            case Reason.NOT_SHORT:
+                pass
             case Reason.TOO_LARGE if access.has_ended and isinstance(failure, TooLarge):
                 return False
             case None if isinstance(failure, NotSupported) and stopped_statement(failure.info) is not None:
@@ -440,7 +447,7 @@ class Executor:
     def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, catalog_ts: int = 0) -> None:
         self.running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False  # whether code may change the schema
-        self.may_use_postgres = True  # otherwise a gathered statement raises NeedsPostgres if its inline plan fails
+        self.may_use_postgres = True  # otherwise a gathered statement must restart if its inline plan fails
         self.recorded: Recording | None = None  # the steps to take if it has done so (replay.py)
         self.replay_failures: list[ReplayFailure] = []  # of the statement's earlier replays
         self._gateway = gateway
@@ -484,17 +491,17 @@ class Executor:
         return results
 
     async def run_direct(self, bound_statements: list[BoundStatement]) -> Results:
-        """Runs direct statements in one round, and merges their rows."""
-        return await self._gateway.statements.merge(
-            bound_statements, await self._on_shards(bound_statements), self._user, self._deadline
-        )
-
-    async def _on_shards(self, bound_statements: list[BoundStatement]) -> Rows:
-        """Runs the statements' fragments, and returns the shards' rows. It tells the table cache of a single SELECT."""
+        """Runs direct statements in one round, and merges their rows. It tells the table cache of a single SELECT."""
         rows = await self._access.run(parts_of(bound_statements), self._deadline)
         if len(bound_statements) == 1 and self._access.can_restart:
             self._gateway.table_cache.record_pushdown(bound_statements[0], rows, self._user)
-        return rows
+        results = merge_on_loop(bound_statements, rows)
+        return results or await self._gateway.statements.merge_in_worker(
+            bound_statements, rows, self._user, self._deadline
+        )
+
+    def _on_shards(self, bound_statements: list[BoundStatement]) -> Awaitable[Rows]:
+        return self._access.run(parts_of(bound_statements), self._deadline)
 
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
         """Runs a statement that is not direct: a description, SET CONSTRAINTS, a gathered statement or EXPLAIN.
@@ -596,7 +603,7 @@ async def _evaluate_gathered(may_use_postgres: bool, execution: Execution) -> Ga
             is_large = reads.row_count >= gateway.host.constants.table_cache_rows
             return GatherResult(row_count=run.row_count, effects=bound.outcome.effects)
         if not may_use_postgres:
-            raise NeedsPostgres("the event loop cannot evaluate it")
+            raise Restart(Reason.NOT_SHORT)
         gathering = Gathering(execution)
         outcome = await gathering.in_memory()
         if outcome is None and bound.fragments:

@@ -2,18 +2,18 @@
 
 This is the gateway's part of the *short path* of SQL sessions (docs/architecture/sql.md#short-path). For a *known*
 statement, all that does not depend on its values is ready: the role, the plan, and the description of the rows. The
-shards still check the plan and the grants. A `ReadRun` answers a read that needs no PostgreSQL. Any other statement
-only gets its plan from here, which its session passes on as `known`.
+shards still check the plan and the grants. The session passes the plan on to a `StatementRun`, as `known`.
+
+A read that needs no PostgreSQL first makes a `ReadRun`, without a request or a transaction. If that fails, the
+plan's outcome has the failure, and `StatementRun` treats that like the failure of a run of its own.
 
 A plan may be a *template*, in which literals have become parameters. It then serves all texts of the same *shape*, such
 as `… WHERE id = 7` and `… WHERE id = 8`.
-
-*Invariant*: a `ReadRun` either has its whole result, or *declines*. It reports no error and never runs again, because
-the caller then runs the statement in the general way.
 """
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from typing import Any
 
 from nodes.core.limits import may_run_inline
@@ -23,10 +23,11 @@ from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.inline_plans import MAX_FALLBACKS, RETRY_EVERY
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import TIME_BUDGET_MS, must_check_grants
-from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.failures.restarts import Reason, Restart
 from nodes.gateway.statistics.loops import LoopFinder
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
+from nodes.pgwire.errors import QUERY_CANCELED
 from nodes.recorders.activity import RequestKind, Tally
 from nodes.sql.binding import Binder
 from nodes.sql.literals import SplitText, split_text
@@ -39,7 +40,7 @@ from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from txstore.errors import StoreError
 from txstore.protocol.comments import without_comments
 from txstore.protocol.lexer import PADDING
-from txstore.protocol.requests import Result, Statement, StatementContext, TxnState, Value
+from txstore.protocol.requests import Result, Results, Statement, StatementContext, TxnState, Value
 from txstore.protocol.roles import NAME_BYTES
 
 KNOWN_BYTES = 64 << 20
@@ -67,7 +68,7 @@ class KnownStatement:
         self._is_simple_read = bound.reads_only and (bound.gathered is None or _is_inline_read(bound.gathered.plan))
         self.columns = list(bound.columns)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
-        self.declined = 0  # how many of its latest runs in a row have declined
+        self.failures = 0  # how many of its latest `ReadRun`s in a row have failed
         self._binder = binder
         self._context = context
         self._needs_grants = needs_grants
@@ -78,9 +79,9 @@ class KnownStatement:
         self._fixed_literals = [sample.literals[position] for position in self._fixed]
 
     def tries_read_run(self) -> bool:
-        """Returns whether its next run should be a `ReadRun`. One that keeps declining is tried only now and then."""
-        if self.declined >= MAX_FALLBACKS and self.declined % RETRY_EVERY:
-            self.declined += 1
+        """Returns whether its next run should be a `ReadRun`. One that keeps failing is tried only now and then."""
+        if self.failures >= MAX_FALLBACKS and self.failures % RETRY_EVERY:
+            self.failures += 1
             return False
         return self._is_simple_read
 
@@ -247,9 +248,10 @@ def _is_inline_read(plan: GatherPlan) -> bool:
 
 
 class ReadRun:
-    """Has the `Executor` evaluate a known read once, without locks and without PostgreSQL.
+    """The first run of a known read, without locks and without PostgreSQL. `rows_of` takes the results of `start`.
 
-    `txn` is the id of the transaction beside which it runs, or "".
+    Both raise the failures of a run (failures/restarts.py). `txn` is the id of the transaction beside which it runs, or
+    "".
     """
 
     def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement, txn: str) -> None:
@@ -260,29 +262,34 @@ class ReadRun:
         self._txn = txn
         self.begun_us = gateway.host.env.clock_us()
 
-    async def rows(self, deadline: int, loops: LoopFinder | None) -> list[list[Value]] | None:
-        """Returns the rows as texts, and counts the run, also in its session's `loops`. Returns None if it declines.
-
-        A large read declines, so that the general way can count its memory, and tell the table cache of it.
-        """
-        gateway = self._gateway
-        host = gateway.host
-        access = SnapshotAccess(gateway.reads, self._user)
+    def start(self, deadline: int) -> Awaitable[Results]:
+        access = SnapshotAccess(self._gateway.reads, self._user)
         access.mode = ReadMode.LATEST
-        executor = Executor(gateway, access, self._user, deadline)
+        executor = Executor(self._gateway, access, self._user, deadline)
         executor.may_use_postgres = False
         self.bound.as_text = True
-        try:
-            results = await executor.run([self.bound])
-        except StoreError, StalePlan:
-            results = []
-        result = results[0] if isinstance(results, list) and results else None
+        return executor.run_direct([self.bound]) if self.bound.gathered is None else executor.run([self.bound])
+
+    def rows_of(self, results: Results, loops: LoopFinder | None) -> list[list[Value]]:
+        """Returns the rows as texts, and counts the run, also in its session's `loops`.
+
+        A large read must restart, so that its session counts its memory, and the table cache learns of it.
+        """
+        host = self._gateway.host
+        result = results[0] if isinstance(results, list) else results  # a worker's results are encoded
         if not isinstance(result, Result) or self.bound.outcome.rows_read >= host.constants.table_cache_rows:
-            self.known.declined += 1
-            return None
-        self.known.declined = 0
+            raise Restart(Reason.NOT_SHORT)
+        self.known.failures = 0
         seconds = (host.env.clock_us() - self.begun_us) / 1e6
-        gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops)
+        self._gateway.statistics.record_run([self.bound], self._user, self._txn, seconds, is_failed=False, loops=loops)
         host.counts.add(Tally.READ)
         host.counts.finished(RequestKind.READ, TxnState.COMMITTED, seconds)
         return result.rows
+
+    def on_failed(self, failure: Exception) -> None:
+        """Leaves the failure to a `StatementRun`. An error that may pass, as a timeout may, only makes it restart."""
+        self.known.failures += 1
+        may_pass = isinstance(failure, StoreError) and (
+            failure.info.retryable or failure.info.sqlstate == QUERY_CANCELED
+        )
+        self.bound.outcome.failure = Restart(Reason.NOT_SHORT) if may_pass else failure

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -272,13 +273,13 @@ class StatementProcessor:
         if prepared is None or prepared.error is not None:
             return 0, None
         bound = prepared.bound_statements[0]
-        # Without its times, it would get those of the transaction. The other cases need the rest of `plan`.
-        is_complete = (
-            statement.statement_us and statement.page is None and not (bound.reserved_table or statement.lacks)
-        )
-        if is_complete and bound.entry_ids and _leave_to_shards(prepared, level, may_check_grants=True):
-            return self.only_shard(bound), bound
-        return self.only_shard(bound), None
+        anchor = self.only_shard(bound)
+        # Without its times, it would get those of the transaction. A page may need a shard that is unknown here.
+        is_complete = statement.statement_us and statement.page is None and bound.entry_ids
+        if is_complete and _leave_to_shards(prepared, level, may_check_grants=True):
+            with suppress(StoreError):  # `plan` raises it again, within the transaction
+                return anchor, self._permitted(statements, prepared, user)[0]
+        return anchor, None
 
     def only_shard(self, bound: BoundStatement) -> int:
         """Returns the number of the user shard to which all keys of the statement belong, or 0 if there is none."""
@@ -319,20 +320,23 @@ class StatementProcessor:
 
     async def merge(self, bound_statements: list[BoundStatement], rows: Rows, user: int, deadline: int) -> Results:
         """Merges the shards' rows into one result for each statement, and sets each statement's `row_count`."""
-        results = _merge_inline(bound_statements, rows)
-        if results is None:
-            if (
-                not any(bound.merge.sql for bound in bound_statements)
-                and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES
-            ):
-                raise results_too_large()  # this saves the event loop from copying them for a worker
-            encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
-            results, counts = await self.in_worker(MergeRows(bound_statements, encoded), user, deadline)
-            for number, bound in enumerate(bound_statements):
-                bound.outcome.row_count, bound.outcome.rows_read = counts[number]
-        else:
-            for number, bound in enumerate(bound_statements):
-                bound.outcome.row_count = results[number].row_count
+        return merge_on_loop(bound_statements, rows) or await self.merge_in_worker(
+            bound_statements, rows, user, deadline
+        )
+
+    async def merge_in_worker(
+        self, bound_statements: list[BoundStatement], rows: Rows, user: int, deadline: int
+    ) -> Results:
+        if (
+            not any(bound.merge.sql for bound in bound_statements)
+            and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES
+        ):
+            raise results_too_large()  # this saves the event loop from copying them for a worker
+        encoded = {shard: part if isinstance(part, Raw) else Raw(_encode(part)) for shard, part in rows.items()}
+        results: Results
+        results, counts = await self.in_worker(MergeRows(bound_statements, encoded), user, deadline)
+        for number, bound in enumerate(bound_statements):
+            bound.outcome.row_count, bound.outcome.rows_read = counts[number]
         return results
 
     def refresh_catalog(self, deadline: int) -> Future[None]:
@@ -454,17 +458,20 @@ def _elements(statement: Statement, binder: Binder) -> int:
     return len(_encode(params)) // 4
 
 
-def _merge_inline(bound_statements: list[BoundStatement], rows: Rows) -> Results | None:
-    """Merges the rows on the event loop. Returns None if they are too many, or if that takes too long."""
+def merge_on_loop(bound_statements: list[BoundStatement], rows: Rows) -> Results | None:
+    """Does `StatementProcessor.merge` on the event loop. Returns None if the rows are too many, or take too long."""
     if sum(map(_bytes_of, rows.values())) > MAX_MERGED_BYTES:
         return None
     LOOP_BUDGET.begin(TIME_BUDGET_MS)
     try:
-        return results_of(bound_statements, {shard: decoded(part) for shard, part in rows.items()})
+        results = results_of(bound_statements, {shard: decoded(part) for shard, part in rows.items()})
     except BudgetExceeded:
         return None
     finally:
         LOOP_BUDGET.end()
+    for number, bound in enumerate(bound_statements):
+        bound.outcome.row_count = results[number].row_count
+    return results
 
 
 def try_inline[T](size: int, evaluate: Callable[[], T]) -> T | None:

@@ -38,6 +38,7 @@ class Reason(Enum):
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     REPLAY_FAILED = auto()  # stored rows refuse the DDL of its code: let that code meet the error (replay.py)
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
+    NOT_SHORT = auto()  # a known read needs PostgreSQL, more time or more memory: leave the short path
 
 
 class Restart(Exception):

@@ -17,6 +17,7 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from nodes.gateway.execution.known_statements import ReadRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SHOWN_CHARACTERS, SqlSession
@@ -57,8 +58,6 @@ class ProtocolHandler:
         self._channel = channel
         self._session = session
         self._short_path = ShortPath(session)
-        # The short path has begun the present statement and started its timeouts, but could not answer it.
-        self._has_declined = False
         self._is_skipping = False  # after an error in the extended protocol, until Sync
         self._has_executed = False  # a Query or an Execute has come since the last ReadyForQuery
         self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
@@ -71,19 +70,23 @@ class ProtocolHandler:
             if not self._channel.has(HEADER_BYTES):
                 await self._channel.fill(HEADER_BYTES)
             # The short path is tried once for each statement, and never in the middle of a pipeline.
-            run = None if self._has_executed or self._is_skipping or self._has_declined else self._short_path.find()
-            if run is not None:
-                self._begin_statement()
-                if isinstance(run, Portal):
-                    await self._guarded(self._answer_planned(run))
-                    if run.is_autocommit:
-                        await self._guarded(self._end_implicit_block())
-                else:
-                    self._has_declined = not await self._short_path.answer(run)
-                if not self._has_declined:
-                    await self._ready()
-            elif not await self._process_message():
-                return
+            run = None if self._has_executed or self._is_skipping else self._short_path.find()
+            if run is None:
+                if not await self._process_message():
+                    return
+                continue
+            self._begin_statement()
+            if isinstance(run, Portal):
+                await self._guarded(self._answer_planned(run))
+                if run.is_autocommit:
+                    await self._guarded(self._end_implicit_block())
+            elif not await self._short_path.answer(run):
+                await self._guarded(self._go_on_after(run))
+                await self._guarded(self._end_implicit_block())
+            await self._ready()
+
+    async def _go_on_after(self, failed: ReadRun) -> None:
+        await self._answer_planned(await self._short_path.portal_after(failed))
 
     def _answer_planned(self, portal: Portal) -> Awaitable[None]:
         """Answers all messages of a statement that the short path has planned."""
@@ -102,13 +105,10 @@ class ProtocolHandler:
         self._complete(rows, count)
 
     def _begin_statement(self) -> None:
-        """Starts the timeouts of a statement, and forgets an old request to cancel, unless the short path has done
-        that.
-        """
-        if not self._has_declined:
-            self._session.notifications.set_idle(False)
-            self._session.transactions.interrupts.clear_pending()
-            self._session.begin_statement()
+        """Starts the timeouts of a statement, and forgets an old request to cancel."""
+        self._session.notifications.set_idle(False)
+        self._session.transactions.interrupts.clear_pending()
+        self._session.begin_statement()
 
     async def _process_message(self) -> bool:
         """Reads and answers one message. Returns whether the session goes on."""
@@ -172,7 +172,6 @@ class ProtocolHandler:
         self._session.notifications.set_idle(block is None)
         self._session.mark_idle()
         self._has_executed = False
-        self._has_declined = False
         if block is None:
             self._channel.send(_IDLE)
         else:

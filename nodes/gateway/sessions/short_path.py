@@ -6,10 +6,8 @@ A *known statement* is a simple one whose text this node has seen before, and wh
 (nodes/gateway/execution/known_statements.py). It comes as a Query, or as the Bind, Execute and Sync with which drivers
 run a prepared statement. It becomes a portal that has its plan, and then runs as any other statement.
 
-A read that needs neither a transaction nor PostgreSQL is a `ReadRun` instead. That may *decline* to give an answer,
-and the handler then runs the statement in the general way.
-
-*Invariant*: the messages of a `ReadRun` stay unread until it has its answer. So if it declines, the handler finds them.
+A read that needs neither a transaction nor PostgreSQL makes its first run at once, as a `ReadRun`. It becomes a portal
+only if that fails, so that `StatementRun` restarts it or reports the error (execution/executor.py).
 """
 
 from __future__ import annotations
@@ -18,6 +16,8 @@ from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.execution.known_statements import ReadRun
+from nodes.gateway.failures.errors import StalePlan
+from nodes.gateway.failures.restarts import Restart
 from nodes.gateway.sessions.base.channel import HEADER_BYTES
 from nodes.gateway.sessions.portals import FormatCode, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
@@ -29,14 +29,15 @@ from nodes.pgwire.conversions import DecodeParameters, ValueTypes
 from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
 from nodes.recorders.activity import TIMED_OUT, RequestKind
+from nodes.sql.plans.bound import BoundStatement
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
 from txstore.protocol.classifier import CommandKind
 from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
 from txstore.protocol.sqlcommenter import split_comment
 
-# A read that takes longer declines, because only the general way can be cancelled, is listed as running work, and is
-# known to the deadlock detector.
+# A `ReadRun` that takes longer fails, because only a request can be cancelled, is listed as running work, and is known
+# to the deadlock detector.
 MAX_WAIT_MS = 500
 
 _KINDS = (CommandKind.READ, CommandKind.WRITE)
@@ -57,6 +58,8 @@ class ShortPath:
         self._length = 0  # of all these messages, in bytes
         self._sql = ""
         self._comment = ""
+        self._params: Row = []
+        self._formats: list[int] = []
         self._statement: PreparedStatement | None = None  # None for a Query
         self.describes = False  # the client expects RowDescription
 
@@ -148,6 +151,8 @@ class ShortPath:
         known, bound = match
         self._sql = sql
         self._comment = comment
+        self._params = params
+        self._formats = formats
         txn = None if block is None else block.txn
         # A read runs outside the transaction if it cannot meet any row that the transaction has written.
         is_beside = known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound)))
@@ -158,10 +163,27 @@ class ShortPath:
             statement = PreparedStatement(parsed[0], [])
         if statement is None:
             return None
-        portal = Portal(statement, params, is_autocommit=block is None)
-        portal.formats = formats
-        portal.planned = bound
-        return portal if block is not None or self._may_run_alone(portal, known.is_read) else None
+        portal = self._portal(statement, bound, known.is_read)
+        return None if portal.planned is None else portal
+
+    def _portal(self, statement: PreparedStatement, plan: BoundStatement, is_read: bool) -> Portal:
+        """Returns the statement's portal, which has the `plan` unless it must take the general way."""
+        portal = Portal(statement, self._params, is_autocommit=self._session.transactions.block is None)
+        portal.formats = self._formats
+        if not portal.is_autocommit or self._may_run_alone(portal, is_read):
+            portal.planned = plan
+        return portal
+
+    async def portal_after(self, failed: ReadRun) -> Portal:
+        """Returns the portal of a read whose first run has failed. After a StoreError, its messages are gone."""
+        statement = self._statement
+        if statement is None:
+            try:
+                statement = PreparedStatement((await self._session.split(self._sql))[0], [])
+            except StoreError:
+                self._take_messages()
+                raise
+        return self._portal(statement, failed.bound, is_read=True)
 
     def _may_run_alone(self, portal: Portal, is_read: bool) -> bool:
         """Returns whether a statement outside a block is an ordinary one-shot request."""
@@ -197,14 +219,17 @@ class ShortPath:
             self._session.portals.put("", portal, portal.size)
 
     async def answer(self, read: ReadRun) -> bool:
-        """Runs a read and sends its answer, except for ReadyForQuery. Returns False if the read declines."""
+        """Runs a read and sends its answer, except for ReadyForQuery. Returns False if it fails."""
         session = self._session
         session.mark_active(self._sql, self._comment)
         deadline = session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
-        if (rows := await read.rows(deadline, session.transactions.requester.loops)) is None:
-            # The general way then reports the timeout without a request or a transaction that would count it.
+        try:
+            rows = read.rows_of(await read.start(deadline), session.transactions.requester.loops)
+        except (Restart, StalePlan, StoreError) as failure:
+            # The session then reports the timeout without a request or a transaction that would count it.
             if session.transactions.block is None and session.transactions.interrupts.is_overdue:
                 session.gateway.host.counts.finished(RequestKind.READ, TIMED_OUT, 0)
+            read.on_failed(failure)
             return False
         channel = session.channel
         self._leave_traces(read)

@@ -88,6 +88,12 @@ class RunOutcome(msgspec.Struct, array_like=True):
         None  # what a gathered run has scanned of the tables that want an index, by id
     )
     matches_by_table: dict[int, int] | None = None  # how many of their rows have matched, if the shards have told
+    failure: Any = None  # the exception of a run on the short path, until a `StatementRun` takes it over
+
+    def take_failure(self) -> Exception:
+        failure: Exception = self.failure
+        self.failure = None
+        return failure
 
 
 class BoundStatement(msgspec.Struct, array_like=True):
