@@ -86,8 +86,9 @@ from txstore.protocol.requests import (
 MAX_SAVEPOINTS = 100  # of a remote client; those of an SQL session count against its user's memory
 CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
-MAX_OPEN = 4_000  # one for each connection that an SQL server takes (monitoring/server/pgwire/server.py)
-MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
+# These limit the transactions of remote clients, as SQL servers limit connections. An SQL session always gets its own.
+MAX_OPEN = 4_000
+MAX_OPEN_PER_USER = 1_000  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000  # of ended transactions, kept for late calls
 RELEASE_MS = 600_000  # a rollback to a savepoint that takes longer aborts the transaction
 BEGIN_MS = 10_000  # a new transaction waits this long for its timestamp
@@ -147,14 +148,13 @@ class InteractiveTxn:
         self.is_done = False
         self.has_timed_out = False  # its SQL session has given up a statement at `statement_timeout`
         self.skips_queue = False  # the deadlock detector lets its client pass the other waiters of that lock
-        self.only_waits = False  # it exists only to report such a wait, so the user's limit does not count it
         self.may_idle = False  # `interactive_idle_ms` does not apply, because its SQL session has its own timeouts
         self.outcome: Reply | StoreError | None = None
         self.last_bound_statements: list[
             BoundStatement
         ] = []  # the plans of an SQL session's last call, after they have run
         self._last_bound: BoundStatement | None = None  # a remote client's, which has its database for the totals
-        self._is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
+        self.is_remote = is_remote  # its calls come as messages; an SQL session notes the client's pauses itself
         self._is_failed = False  # a statement has failed, so only a rollback may follow
         self._last_failure: ErrorInfo | None = None  # of a statement; a rollback to a savepoint keeps it
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
@@ -347,7 +347,7 @@ class InteractiveTxn:
         refuse_locks_on_system_tables(bound_statements, self.user)
         self._registry.gateway.statistics.current[self.txn] = bound_statements
         self.record.add_plans(bound_statements)
-        if self._is_remote and bound_statements:
+        if self.is_remote and bound_statements:
             self._last_bound = bound_statements[0]
 
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
@@ -358,7 +358,7 @@ class InteractiveTxn:
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
         bound_statements = statistics.current.pop(self.txn, [])
-        self.last_bound_statements = [] if self._is_remote else bound_statements
+        self.last_bound_statements = [] if self.is_remote else bound_statements
         now_us = self._host.env.clock_us()
         stopped = stopped_statement(results.info) if isinstance(results, StoreError) else None
         if stopped is not None and not self.is_done:
@@ -388,7 +388,7 @@ class InteractiveTxn:
         self._refuse_if_failed("no savepoint is made")
         if not name or len(name) > 63:  # PostgreSQL's limit; longer names are left to internal savepoints
             raise BadRequest("a savepoint has a name of 1 to 63 characters", sqlstate="42602")
-        if self._is_remote and name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
+        if self.is_remote and name not in self.session.savepoints and len(self.session.savepoints) >= MAX_SAVEPOINTS:
             raise BadRequest(f"at most {MAX_SAVEPOINTS} savepoints are kept", sqlstate="54000")
         self._access.savepoint(name)
 
@@ -545,7 +545,7 @@ class InteractiveTxn:
         if isinstance(result, Reply) and self._access.catalog is not None:
             waiting = wait_for_catalog(self._registry.gateway, self._host.now + CATALOG_WAIT_TICKS)
             Task(waiting, lambda _: self._respond(result))
-        elif isinstance(result, OutcomeUnknown) and not self._is_remote:  # an SQL client would not fence it
+        elif isinstance(result, OutcomeUnknown) and not self.is_remote:  # an SQL client would not fence it
             Task(settle(self._registry.gateway.rpc, self.id, self.user, result), self._respond)
         else:
             self._respond(result if response is None else response)
@@ -667,29 +667,31 @@ class InteractiveTxns:
             raise Unavailable(f"{ids.node_name(self.host.node)} is still copying the catalog; nothing happened")
         return self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
 
-    def open_txn(self, user: int, priority: bytes, only_waits: bool, anchor: int, is_remote: bool) -> InteractiveTxn:
-        """Opens a transaction, or raises TooManyRequests. The caller must first await `fetch_timestamp`.
+    def open_txn(self, user: int, priority: bytes, anchor: int, is_remote: bool) -> InteractiveTxn:
+        """Opens a transaction. The caller must first await `fetch_timestamp`.
 
-        `priority` is that of an earlier try, or b"". A transaction that `only_waits` serves to report a wait for a
-        named lock. `anchor` is the number of the shard that the transaction is expected to stay on, or 0.
+        `priority` is that of an earlier try, or b"". `anchor` is the number of the shard that the transaction is
+        expected to stay on, or 0.
         """
-        node = ids.node_name(self.host.node)
-        if len(self.open) >= MAX_OPEN:
-            raise TooManyRequests(
-                f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened"
-            )
-        limit = MAX_OPEN_PER_USER
-        if user and not only_waits and len(self.open) >= limit and self._open_count(user) >= limit:
-            reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
-            raise TooManyRequests(f"{reason}; nothing happened", self.host.constants.interactive_idle_ms // 1000)
         txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user, anchor)
         priority = priority or (ids.priority_of(txn) if is_remote else provisional_priority(txn))
         self.open[txn] = InteractiveTxn(self, txn, priority, is_remote)
-        self.open[txn].only_waits = only_waits
         return self.open[txn]
 
-    def _open_count(self, user: int) -> int:
-        return sum(transaction.user == user and not transaction.only_waits for transaction in self.open.values())
+    def _check_limits(self, user: int) -> None:
+        """Raises TooManyRequests if a remote client of this user may not open another transaction."""
+        if len(self.open) < MAX_OPEN_PER_USER:
+            return
+        node = ids.node_name(self.host.node)
+        users = [transaction.user for transaction in self.open.values() if transaction.is_remote]
+        if len(users) >= MAX_OPEN:
+            raise TooManyRequests(
+                f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened"
+            )
+        if user and users.count(user) >= MAX_OPEN_PER_USER:
+            reason = f"this user has {MAX_OPEN_PER_USER} transactions open at {node}, which is the limit"
+            retry_after_s = self.host.constants.interactive_idle_ms // 1000
+            raise TooManyRequests(f"{reason}: end one of them; nothing happened", retry_after_s)
 
     # -- calls of remote clients, each of which ends with one `callback`
 
@@ -698,15 +700,15 @@ class InteractiveTxns:
         user: int,
         priority: bytes,
         callback: Callable[[OpenTxnInfo | StoreError], None],
-        only_waits: bool = False,
         anchor: int = 0,
     ) -> None:
         """Works like `open_txn`, and answers with the transaction's id and its time limits."""
-        Task(self._begin(user, priority, only_waits, anchor), callback)
+        Task(self._begin(user, priority, anchor), callback)
 
-    async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int) -> OpenTxnInfo:
+    async def _begin(self, user: int, priority: bytes, anchor: int) -> OpenTxnInfo:
         await self.fetch_timestamp()
-        transaction = self.open_txn(user, priority, only_waits, anchor, is_remote=True)
+        self._check_limits(user)
+        transaction = self.open_txn(user, priority, anchor, is_remote=True)
         return OpenTxnInfo(transaction.id, self.host.constants.interactive_idle_ms, self.host.constants.txn_timeout_ms)
 
     def handle(self, message: TxnRequest, callback: Respond) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.participant import spilling
-from nodes.gateway import interactive
 from nodes.postgres.ddl.changes import PlanDdl
 from nodes.sql import keys
 from tests.sim.env.timeline import SECOND
@@ -18,7 +17,7 @@ from tests.sim.scripting import SqlClient, SqlTransaction, held_work, until, wai
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
 from txstore.protocol.messages import TxnOp
-from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Reply
+from txstore.protocol.requests import Isolation, NamedLockWait, Reply
 
 ADD = "UPDATE t SET a = a + 1 WHERE id = {}".format
 READ = "SELECT a FROM t WHERE id = {}".format
@@ -400,15 +399,6 @@ def test_a_commit_is_no_wait_for_a_named_lock(stage: Stage) -> None:
     txn.send(TxnOp.COMMIT, wait=NamedLockWait("advisory:7", ["claim"], False))
     assert stage.driver.gateway.interactive.open[ids.from_text(txn.id)].lock_wait is None
     assert isinstance(txn.response(), Reply)
-
-
-def test_transactions_that_only_wait_are_outside_of_the_users_limit(stage: Stage, monkeypatch) -> None:
-    monkeypatch.setattr(interactive, "MAX_OPEN_PER_USER", 1)
-    begun = []
-    for only_waits in True, False, True, False:
-        stage.driver.gateway.interactive.begin(1, b"", (replies := list[Any]()).append, only_waits)
-        begun.append(isinstance(stage.wait_for(replies), OpenTxnInfo))
-    assert begun == [True, True, True, False]
 
 
 def test_a_wait_for_a_named_lock_ends_with_the_next_call(stage: Stage) -> None:

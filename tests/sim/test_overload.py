@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
 import pytest
 
+from nodes.core.txn.messages import Voted
+from nodes.gateway import gateway, interactive
+from nodes.gateway.sessions.base.admission import MAX_WORKING
+from nodes.gateway.sessions.store import advisory_locks
 from tests.sim.env.timeline import MS, SECOND
-from tests.sim.lockstep import lockstep, roles_sql
-from tests.sim.sql_sessions import SimServer
+from tests.sim.lockstep import USER, Client, lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer, SimSession
+from txstore.errors import TooManyRequests
 
 pytestmark = pytest.mark.slow
 
@@ -19,6 +28,111 @@ SETUP = (
     "GRANT ALL ON t, other TO staff",
 )
 ADD = "UPDATE t SET n = n + 1 WHERE id = 1"
+ADD_TO_OTHER = "UPDATE other SET n = n + 1 WHERE id = 1"
+IN_WORKER = "SELECT md5('a')"
+CROWD = 2 * MAX_WORKING + 10
+
+
+def crowd(server: SimServer, sql: str) -> list[SimSession]:
+    """Returns more sessions than there are permits, all of which have sent the query."""
+    sessions = [server.connect() for _ in range(CROWD)]
+    for session in sessions:
+        session.send(sql)
+    return sessions
+
+
+def check_others_are_served(server: SimServer, waiters: list[SimSession]) -> None:
+    bystander = server.connect(statement_timeout="2s")
+    assert bystander.run(ADD_TO_OTHER) == ["UPDATE 1"]
+    assert not any(session.has_answered for session in waiters)
+
+
+def test_those_who_wait_for_a_row_keep_nobody_out() -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        holder = server.connect()
+        holder.run(f"BEGIN; {ADD}")
+        waiters = crowd(server, ADD)
+        check_others_are_served(server, waiters)
+        holder.run("COMMIT")
+        assert all("UPDATE 1" in session.answers() for session in waiters)
+
+
+def test_readers_who_wait_for_a_commit_keep_nobody_out() -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        writer = server.connect()
+        assert writer.run("SELECT sum(n) FROM t", "BEGIN; UPDATE t SET n = 1")[0] == ["0"]
+        cluster.run(100 * MS)
+        cluster.dropped = (Voted,)
+        writer.send("COMMIT")
+        cluster.run(100 * MS)
+        waiters = crowd(server, "SELECT sum(n) FROM t")
+        check_others_are_served(server, waiters)
+        cluster.dropped = ()
+        assert all(session.answers()[-1] == "SELECT 1" for session in waiters)
+
+
+def test_sleepers_keep_nobody_out() -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        server.connect().run("SELECT pg_sleep(0)")
+        check_others_are_served(server, crowd(server, "SELECT pg_sleep(1000)"))
+
+
+def test_the_waiters_for_an_advisory_lock_queue_in_their_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(advisory_locks, "MAX_USER_LOCKS", 2)
+    take = "BEGIN; SELECT pg_advisory_xact_lock(1); COMMIT"
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        holder, late, cancelled, *waiters = [server.connect() for _ in range(15)]
+        holder.run("SELECT pg_advisory_lock(1)")
+        for session in [*waiters, cancelled]:
+            session.send(take)
+        cluster.run(SECOND)
+        assert late.run(f"SET lock_timeout = 500; {take}")[-1] == "55P03"
+        cancelled.cancel()
+        assert cancelled.answers()[-1] == "57014"
+        assert Client(cluster, 1).rows("SELECT count(*) FROM txstore_locks") == [[1 + advisory_locks.MAX_POLLING]]
+        holder.run("SELECT pg_advisory_unlock(1)")
+        assert all(session.answers()[-1] == "COMMIT" for session in waiters)
+
+
+def test_only_remote_clients_have_limits_on_transactions_and_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    with lockstep(*SETUP) as cluster:
+        monkeypatch.setattr(interactive, "MAX_OPEN_PER_USER", 1)
+        monkeypatch.setattr(gateway, "MAX_IN_FLIGHT_PER_USER", 0)
+        server = SimServer(cluster)
+        for id in (1, 2):
+            assert server.connect().run(ADD_TO_OTHER, f"BEGIN; DELETE FROM t WHERE id = {id}")[-1] == "DELETE 1"
+        client = Client(cluster, 1, USER)
+        assert client.rows("SELECT 1") == "unavailable", "the client tries again until its deadline"
+        begin = partial(client.driver.gateway.interactive.begin, USER, b"")
+        client.rounds_of(begin)
+        client.call(begin)
+        assert isinstance(client.response, TooManyRequests)
+
+
+def test_statements_queue_while_the_workers_are_busy() -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        holder, late, cancelled = [server.connect() for _ in range(3)]
+        holder.run(f"{IN_WORKER}; BEGIN; {ADD}")
+        env = server.driver.env
+        work = env.work
+        stalled = list[Any]()
+        with patch.object(env, "work", lambda *task: stalled.append(task) or (lambda: None)):
+            sessions = crowd(server, IN_WORKER)
+            cancelled.send(ADD_TO_OTHER)
+            assert late.run(f"SET statement_timeout = 500; {ADD_TO_OTHER}")[-1] == "57014"
+            cancelled.cancel()
+            assert cancelled.answers() == ["57014"]
+            assert holder.run(ADD) == ["UPDATE 1"], "others may be waiting for its locks"
+            assert len(stalled) == MAX_WORKING, "the others hold no rows yet"
+        for task in stalled:
+            work(*task)
+        assert all(session.answers()[-1] == "SELECT 1" for session in sessions)
+        assert holder.run("SELECT n FROM other")[0] == ["0"]
 
 
 @pytest.mark.parametrize(

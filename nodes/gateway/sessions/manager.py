@@ -208,7 +208,9 @@ class SessionManager:
         if not 0 < account.id <= ids.MAX_USER or request.pid in server.channels:
             return
         if account.id not in server.users:
-            server.users[account.id] = UserState(account, server.link, RunQueue(self._scheduler), self._memory_bytes)
+            backlog = partial(self._gateway.backlog_of, account.id)
+            tasks = RunQueue(self._scheduler)
+            server.users[account.id] = UserState(account, server.link, tasks, self._memory_bytes, backlog)
         user = server.users[account.id]
         user.update(account)
         server.channels[request.pid] = Channel(server.link, request.pid)

@@ -13,10 +13,9 @@ import psycopg
 import pytest
 
 from monitoring.server.pgwire.users import MAX_CONNECTIONS
-from nodes.gateway.interactive import MAX_OPEN_PER_USER
 from tests.support.cluster import HOST
 from tests.support.sql_server import SqlServer, serve_sql
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_S, eventually
 
 CANCEL_REQUEST = struct.pack(">II", 16, 80877102)
 
@@ -31,20 +30,36 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
         yield server
 
 
+def test_a_crowd_waits_for_the_workers_and_sleepers_keep_nobody_out(server: SqlServer) -> None:
+    clients = 100
+    with ThreadPoolExecutor(2 * clients) as pool, ExitStack() as stack:
+        writer, *sessions = [stack.enter_context(server.connect("writer")) for _ in range(1 + 2 * clients)]
+        writer.execute("""CREATE TABLE events (id int PRIMARY KEY); CREATE TABLE audit (id int PRIMARY KEY);
+            CREATE FUNCTION log() RETURNS trigger LANGUAGE plpgsql
+                AS 'BEGIN INSERT INTO audit VALUES (NEW.id); RETURN NULL; END';
+            CREATE TRIGGER log AFTER INSERT ON events FOR EACH ROW EXECUTE FUNCTION log()""")
+        sleeps = [pool.submit(session.execute, "SELECT pg_sleep(600)") for session in sessions[:clients]]
+        try:
+            inserts = [f"BEGIN; INSERT INTO events VALUES ({id}); COMMIT" for id in range(clients)]
+            list(pool.map(psycopg.Connection.execute, sessions[clients:], inserts, timeout=TIMEOUT_S))
+        finally:
+            for session in sessions[:clients]:
+                session.cancel_safe()
+        assert {type(sleep.exception(TIMEOUT_S)) for sleep in sleeps} == {psycopg.errors.QueryCanceled}
+        assert writer.execute("SELECT count(*) FROM audit").fetchone() == (clients,)
+
+
 @pytest.mark.long
-def test_a_role_gets_its_connections_and_transactions_and_then_an_error(server: SqlServer) -> None:
+def test_a_role_gets_a_transaction_on_each_of_its_connections(server: SqlServer) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    assert (MAX_CONNECTIONS, MAX_OPEN_PER_USER) == (1_000, 500)
     with ExitStack() as stack:
         sessions = [stack.enter_context(server.connect("writer")) for _ in range(MAX_CONNECTIONS)]
         with pytest.raises(psycopg.OperationalError, match="already has 1000 connections"):
             server.connect("writer")
-        for id, session in enumerate(sessions[:MAX_OPEN_PER_USER]):
+        for id, session in enumerate(sessions):
             session.execute(f"BEGIN; INSERT INTO t VALUES ({id})")
-        with pytest.raises(psycopg.errors.ConfigurationLimitExceeded):
-            sessions[-1].execute("SET statement_timeout = 0; BEGIN; INSERT INTO t VALUES (-1)")
     with server.connect() as admin:
-        assert admin.execute("SELECT count(*) FROM t").fetchone() == (MAX_OPEN_PER_USER,)
+        assert admin.execute("SELECT count(*) FROM t").fetchone() == (MAX_CONNECTIONS,)
 
 
 def _cancel_key(server: SqlServer, pid: int) -> bytes:

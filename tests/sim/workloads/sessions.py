@@ -166,7 +166,7 @@ class SessionClient:
 
         def send() -> None:
             anchor = driver.shards.shard_of(shard_slot(("INT",), (self.hot[0],))) if self.is_anchored else 0
-            driver.gateway.interactive.begin(0, b"", callback, False, anchor)
+            driver.gateway.interactive.begin(0, b"", callback, anchor)
             driver.wake()
 
         def callback(begun: OpenTxnInfo | StoreError) -> None:

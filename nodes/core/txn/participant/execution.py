@@ -60,7 +60,7 @@ from nodes.sql.schema import EntryKind
 from txstore.errors import ErrorInfo
 from txstore.protocol import applications, ids
 
-MAX_ACTIVE = 4_096  # further transactions are refused with BUSY
+MAX_ACTIVE = 65_536  # further ones are refused with BUSY; the connections of 16 full SQL servers stay below it
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this often
 PREEMPT_TICKS = 20  # a REVOKE waits a second for the schema changes of the role that it concerns

@@ -14,13 +14,15 @@ from weakref import finalize
 
 import msgspec
 
+from nodes.gateway.sessions.base.admission import AdmissionQueue
 from nodes.gateway.sessions.base.link import Link
 from nodes.gateway.sessions.base.scheduler import RunQueue, Semaphore
+from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import FatalError
 from txstore.errors import TooManyRequests, Unavailable
+from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import RECHECK_INTERVAL_S, Account, CheckAccount
 
-MAX_REQUESTS = 64  # one-shot requests of a user at once; more wait here, so that the gateway need not refuse them
 MAX_USER_MEMORY_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
 MAX_NODE_MEMORY_BYTES = 1 << 30  # if all users together have this much, each gets only GUARANTEED_BYTES
 GUARANTEED_BYTES = 16 << 20
@@ -33,16 +35,21 @@ class UserState:
     """Holds the account and the usage that a user's sessions on one link share.
 
     `tasks` runs these sessions. `node_memory` returns the bytes that all users of the node hold together.
+    `backlog` is as in `AdmissionQueue`.
     """
 
-    def __init__(self, account: Account, link: Link, tasks: RunQueue, node_memory: Callable[[], int]) -> None:
+    def __init__(
+        self, account: Account, link: Link, tasks: RunQueue, node_memory: Callable[[], int], backlog: Callable[[], int]
+    ) -> None:
         self.account = account
         self.link = link
         self.tasks = tasks
         self.memory_bytes = 0
         self.spooled_bytes = 0  # of the messages that are recorded for a retry (retries.py)
-        self.advisory_locks = 0  # how many its sessions hold or wait for
-        self.requests = Semaphore(MAX_REQUESTS)
+        self.advisory_locks = 0  # how many its sessions hold
+        self.lock_queues: dict[str, list[Future[None]]] = {}  # the sessions that wait for each advisory lock
+        self.requests = Semaphore(MAX_SQL_CONNECTIONS)
+        self.admission = AdmissionQueue(tasks, backlog)
         # A user commits large notifications one at a time (notifications.py). The key says whether the session has an
         # interactive transaction. With a single semaphore, that could deadlock with a one-shot request that holds the
         # semaphore and waits for the transaction's locks.

@@ -36,7 +36,10 @@ from txstore.protocol.relay import AdvisoryLock
 from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait, Statement
 
 TTL_S = 10.0  # of a lease
-MAX_LOCKS = 200  # that one user holds or waits for, because each costs a write every few seconds
+# Each lock that is held costs a write every few seconds.
+MAX_LOCKS = 200  # of one session
+MAX_USER_LOCKS = 2_000  # two for each of a user's connections
+MAX_POLLING = 4  # each waiter polls the store, so further ones for the same lock wait in the node, if they can
 REPORT_EVERY_S = 0.25  # a wait is reported to the deadlock detector after this long, and then this often
 REPORT_TIMEOUT_S = 2.0
 
@@ -214,22 +217,42 @@ class AdvisoryLocks:
         database = self._settings.context.database
         name = f"advisory:{key}" if database == DEFAULT_DATABASE else f"advisory:{key}@{quote(database)}"
         user = self._user
-        if user.advisory_locks >= MAX_LOCKS:
-            raise TooManyRequests(f"this user holds or awaits {MAX_LOCKS} advisory locks, which is the limit")
+        if len(self._held) >= MAX_LOCKS or user.advisory_locks >= MAX_USER_LOCKS:
+            raise TooManyRequests(f"a session may hold {MAX_LOCKS} advisory locks, and a user {MAX_USER_LOCKS}")
         self._interrupts.begin_request()
         lock = self._requester.lock(name, TTL_S, is_shared, user.account.name, self._on_lost)
         wait = _LockWait(self._requester, self._interrupts, name, is_shared, self.claims, txn)
         lock.on_poll = wait.on_poll
-        user.advisory_locks += 1
         self._awaited = AdvisoryLock(key, is_shared, is_granted=False) if seconds else None
+        # The deadlock detector must see the wait of a session that holds something, so that one polls at once.
+        may_queue = seconds > 0 and not self._held and (txn is None or not txn.session.shards)
         try:
-            if await lock.acquire(timeout=seconds):
+            if await (self._acquire_in_turn(lock, name, seconds) if may_queue else lock.acquire(timeout=seconds)):
                 self._held[key] = _HeldLock(lock, is_shared)
+                user.advisory_locks += 1
         finally:
             self._awaited = None
-            user.advisory_locks -= key not in self._held
             wait.end()
         return key in self._held
+
+    async def _acquire_in_turn(self, lock: AsyncLock, name: str, seconds: float) -> bool:
+        """Works like `AsyncLock.acquire`, once fewer than MAX_POLLING of the user's sessions wait ahead of this one."""
+        tasks = self._user.tasks
+        queues = self._user.lock_queues
+        ends_at = tasks.now() + seconds
+        queue = queues.setdefault(name, [])
+        turn: Future[None] = Future() if seconds == inf else tasks.timer(seconds)
+        queue.append(turn)
+        try:
+            if len(queue) > MAX_POLLING:
+                await self._interrupts.wait(turn)
+            return await lock.acquire(timeout=max(0.0, ends_at - tasks.now()))
+        finally:
+            queue.remove(turn)
+            for first in queue[:MAX_POLLING]:
+                first.resolve()
+            if not queue:
+                del queues[name]
 
 
 async def _release(lock: AsyncLock, released: Future[None]) -> None:
@@ -300,7 +323,7 @@ class _LockWait:
         """Sends one report, and returns whether the claim must skip the lock's queue."""
         wait = await self._wait()
         if self._txn is None:
-            self._txn = await self._requester.begin(round(1000 * REPORT_TIMEOUT_S), only_waits=True)
+            self._txn = await self._requester.begin(round(1000 * REPORT_TIMEOUT_S))
         return self._txn.report_wait(self._claims, wait)
 
     async def _wait(self) -> NamedLockWait | None:

@@ -111,14 +111,11 @@ class Requester:
 
     # -- interactive transactions
 
-    async def begin(
-        self, timeout_ms: int, priority: bytes = b"", only_waits: bool = False, anchor: int = 0
-    ) -> InteractiveTxn:
+    async def begin(self, timeout_ms: int, priority: bytes = b"", anchor: int = 0) -> InteractiveTxn:
         """Opens an interactive transaction.
 
         `priority` is that of an earlier transaction that has lost a conflict, or b"". `anchor` is the number of the
-        shard that the first statement will probably use, or 0. A transaction that `only_waits` merely reports a wait
-        for a lock, and does not count towards the user's limit.
+        shard that the first statement will probably use, or 0.
         """
         # A priority is a timestamp. One that lies further back than the longest life of a transaction is dropped.
         horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
@@ -126,7 +123,7 @@ class Requester:
             priority = b""
         if not self.gateway.interactive.may_open_at_once():
             await self._fetch_timestamp(deadline_after(self.gateway.host.now, timeout_ms))
-        txn = self.gateway.interactive.open_txn(self.user, priority, only_waits, anchor, is_remote=False)
+        txn = self.gateway.interactive.open_txn(self.user, priority, anchor, is_remote=False)
         txn.record.comment = self.comment
         txn.loops = self.loops
         return txn

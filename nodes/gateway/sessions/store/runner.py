@@ -194,10 +194,30 @@ class SessionRunner:
             rows.set_usage(usage_of(current.txn.last_bound_statements))
         return rows
 
+    async def _in_turn(self, start: Callable[[], Awaitable[list[Result]]]) -> list[Result]:
+        """Starts a run of statements once the user's `AdmissionQueue` lets it. An interrupt ends that wait."""
+        block = self._transactions.block
+        admission = self._user.admission
+        permit = admission.enter(holds_locks=self._locks.is_in_use or (block is not None and block.txn is not None))
+        try:
+            if not permit.is_done:
+                self._transactions.interrupts.begin_request()
+                await self._transactions.interrupts.wait(permit)
+                self._user.check_memory_limit()  # the results of those before it may have used up the memory
+            return await start()
+        finally:
+            admission.leave(permit)
+
     def _send(
         self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None = None
     ) -> Awaitable[list[Result]]:
-        """Runs a statement once, in the way that the module's table gives."""
+        """Runs a statement once, when it is its turn."""
+        return self._in_turn(partial(self._start, scope, command, statement, known))
+
+    def _start(
+        self, scope: ReadScope, command: SqlCommand, statement: Statement, known: BoundStatement | None
+    ) -> Awaitable[list[Result]]:
+        """Runs a statement in the way that the module's table gives."""
         if isinstance(scope, TransactionBlock) and not scope.is_read_only:
             return self._transactions.run_step(scope, command, statement, known)
         if command.kind == CommandKind.WRITE:
@@ -319,9 +339,8 @@ class SessionRunner:
         self._transactions.check_writable(commands[0])
         await self._claim_temp_schema(commands)
         statements = [self._statement(command, params) for command in commands]
-        results = await self._run_with_effects(
-            commands[0], statements, self._write(statements, commands), lambda _: self._write(statements, commands)
-        )
+        write = partial(self._in_turn, partial(self._write, statements, commands))
+        results = await self._run_with_effects(commands[0], statements, write(), lambda _: write())
         return [
             self._rows_of(command, result, is_committed=True) for command, result in zip(commands, results, strict=True)
         ]

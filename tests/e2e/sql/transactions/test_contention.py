@@ -15,7 +15,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from monitoring.pages.transactions import detail_context
-from nodes.gateway.sessions.base.users import MAX_REQUESTS
+from nodes.gateway.sessions.base.admission import MAX_WORKING
 from tests.nodes.sql.suites.sessions import SuiteSession
 from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
@@ -110,14 +110,14 @@ def test_rows_and_advisory_locks_deadlock_only_out_of_order(server, connection, 
 
 @pytest.mark.long
 def test_the_holder_of_an_advisory_lock_does_not_queue_behind_requests_that_wait_for_it(server: SqlServer) -> None:
-    with ThreadPoolExecutor(MAX_REQUESTS + 1) as pool, ExitStack() as stack, server.cluster.client() as client:
-        holder, waiter, *others = [stack.enter_context(server.connect()) for _ in range(MAX_REQUESTS + 2)]
+    with ThreadPoolExecutor(MAX_WORKING + 1) as pool, ExitStack() as stack, server.cluster.client() as client:
+        holder, waiter, *others = [stack.enter_context(server.connect()) for _ in range(MAX_WORKING + 2)]
         holder.execute("SELECT pg_advisory_lock(4)")
         waiter.execute(f"BEGIN; {TAKE.format(7)}")
         waiting = [pool.submit(waiter.execute, "SELECT pg_advisory_xact_lock(4); COMMIT")]
         eventually(lambda: len(client.locks("advisory:4")) == 2)
         waiting += [pool.submit(each.execute, TAKE.format(7)) for each in others]
-        eventually(lambda: len(from_all_nodes(client.running).running) > MAX_REQUESTS)
+        eventually(lambda: len(from_all_nodes(client.running).running) > MAX_WORKING)
         holder.execute(READ.format(8))
         holder.execute("SELECT pg_advisory_unlock(4)")
         for each in waiting:
