@@ -48,6 +48,11 @@ SHAPES = {
         "CREATE TABLE cascading (id int PRIMARY KEY, code int, n int)",
         "CREATE TABLE cascading_child (id int PRIMARY KEY, parent int REFERENCES cascading ON DELETE CASCADE, n int)",
     ],
+    "nulling": [
+        "CREATE TABLE nulling (id int PRIMARY KEY, code int UNIQUE, n int)",
+        "CREATE TABLE nulling_child (id int PRIMARY KEY, parent int REFERENCES nulling ON DELETE SET NULL, n int)",
+        "CREATE INDEX ON nulling_child (parent)",
+    ],
     "triggered": [
         "CREATE TABLE triggered (id int PRIMARY KEY, code int UNIQUE, n int)",
         "CREATE FUNCTION pass_on() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NEW; END'",
@@ -55,7 +60,7 @@ SHAPES = {
     ],
 }
 SCHEMA = [sql for statements in SHAPES.values() for sql in statements]
-WITH_CHILDREN = ("parent", "cascading")
+WITH_CHILDREN = ("parent", "cascading", "nulling")
 ROW_LOCKS = ("UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE")
 
 
@@ -104,7 +109,9 @@ class Connected:
         return self._running.result(TIMEOUT_S)
 
 
-def _as_text(value: Any) -> str:
+def _as_text(value: Any) -> str | None:
+    if value is None:
+        return None
     return "ft"[value] if isinstance(value, bool) else str(value)
 
 
@@ -238,6 +245,7 @@ class Schedule:
                 Step(f"INSERT INTO {table} VALUES ({key}, NULL, 0), ({other}, NULL, 0) ON CONFLICT (id) DO NOTHING"),
                 Step(f"INSERT INTO {table} VALUES ({new}, {key}, 0) ON CONFLICT DO NOTHING", passing=["INSERT 0 0"]),
                 Step(f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT (id) DO UPDATE SET n = 2"),
+                Step(f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT (id) DO UPDATE SET n = 2 WHERE false"),
             ]
         if table in WITH_CHILDREN:
             steps += 2 * [
