@@ -4,13 +4,14 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 
     UPDATE orders SET data = data || '{"paid": true}' WHERE customer_id = 7
 
-1. *Plan.* `StatementRun.run` has the text bound to its cached plan (statements.py). It names no primary key, so
-   `Searcher` lets it search a snapshot, and lock only the rows that it changes (isolation.py).
+1. *Plan.* Its `InteractiveTxn` makes a `StatementRun`. That adopts the plan which the session knows for this text, or
+   has the text bound to a cached or a new one (statements.py). `StatementRun.run` then chooses a way to search. The
+   statement names no primary key, so `Searcher` reads a snapshot, and locks only the changed rows (isolation.py).
 2. *Choose.* There are three evaluators, and `Executor` takes the first that can run it:
 
    | evaluator | takes | see |
    |---|---|---|
-   | the shards | one table, and no index or foreign key; the statement is *direct* | `_on_shards` |
+   | the shards | one table, and no index or foreign key; the statement is *direct* | `run_direct` |
    | the event loop | small joins and writes with the same expressions | inline_plans.py |
    | PostgreSQL | all others, on rows that the gateway has *gathered* | gathering.py; with functions, code.py |
 
@@ -22,7 +23,8 @@ Take this statement in a READ COMMITTED transaction, where `customer_id` has an 
 
 `StatementRun.run_alone` plans the statements of a one-shot request, and evaluates them at its snapshot
 (request_snapshot.py). If they need locks, the request first tries to send their plans with its commit
-(single_round.py), and otherwise runs them as above. See docs/architecture/sql.md.
+(single_round.py), and otherwise runs them as above. A known read calls the `Executor` itself, and comes to a
+`StatementRun` only if that first run fails (known_statements.py). See docs/architecture/sql.md.
 """
 
 from __future__ import annotations
