@@ -118,6 +118,15 @@ def needs_routine(entries: Catalog, dependents: Iterable[TableDef]) -> bool:
     )
 
 
+def may_reach_routine(entries: Catalog, identifiers: set[str], used: list[TableDef]) -> bool:
+    """Returns whether anything but a trigger may lead a statement with these identifiers and entries to a routine."""
+    if not entries.has_code:
+        return False
+    needed = closure([*used, *entries.mentioned(identifiers)], entries.dependencies)
+    converts = any(_CONVERTS_TO_ANY_TYPE.search(f"{identifier}(") for identifier in identifiers)
+    return converts or any(entry.kind in ROUTINES or _may_use_any_domain(entry) for entry in needed)
+
+
 def _may_use_any_domain(entry: TableDef) -> bool:
     return _CONVERTS_TO_ANY_TYPE.search(entry.script) is not None
 

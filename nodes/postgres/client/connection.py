@@ -89,7 +89,9 @@ _NOT_GRANTED = ("01006", "01007")  # the warnings privilege_not_revoked and priv
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")  # the slots with a suffix (`suffix_of` in catalog/databases.py)
 
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
-_TAKE_ROLE = b"CALL txstore_lend_role('txstore'); SET ROLE txstore; CALL txstore_lend_role(NULL); "
+_TAKE_ROLE = b"""CALL txstore_lend_role('txstore'); SET ROLE txstore; CALL txstore_lend_role(NULL);
+    CALL txstore_allow_authorization(true); SET SESSION AUTHORIZATION txstore;
+    CALL txstore_allow_authorization(false)"""
 
 # These map our names to the fields of PostgreSQL's messages. An error has the `_RAISED` ones only if it comes from a
 # user's routine.
@@ -181,6 +183,8 @@ class PostgresConnection:
         path = Path(self._slot.name)
         self._connection.finish()
         connection = _connect(path.parent, CODE_LOGIN, path.name)
+        with suppress(psycopg.OperationalError):  # the claim fails then too
+            connection.exec_(_TAKE_ROLE)
         if not any(_claim(connection) for _ in range(MAX_CLAIMS)):
             connection.finish()
             raise _lost()
@@ -732,8 +736,7 @@ def _claim(connection: pq.abc.PGconn) -> bool | None:
     and None if the server does not answer.
     """
     with suppress(psycopg.OperationalError):
-        script = (_TAKE_ROLE if connection.user == CODE_LOGIN.encode() else b"") + b"CALL txstore_claim(NULL)"
-        if _is_open(connection) and (rows := cells(connection.exec_(script))):
+        if _is_open(connection) and (rows := cells(connection.exec_(b"CALL txstore_claim(NULL)"))):
             return rows == [[b"t"]]
     return None
 

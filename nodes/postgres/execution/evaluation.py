@@ -318,7 +318,10 @@ class Evaluation:
         needed = [*entries, *[database.entries.by_name[name] for name in acting]]
         self._load([*needed, *self._referenced()])
         database.refuse_broken(needed)
-        return PreparedPlan(commands_of(self._enter_sql()) if self._may_pipeline and self._suits_pipeline() else None)
+        if not (self._may_pipeline and self._suits_pipeline()):
+            return PreparedPlan(None)
+        may_run_code = self._plan.runs_code or routines.may_reach_routine(database.entries, self._identifiers, needed)
+        return PreparedPlan(commands_of(self._enter_sql(may_run_code)))
 
     def _referenced(self) -> list[TableDef]:
         """Returns the entries that the statement's text may name."""
@@ -742,7 +745,7 @@ class Evaluation:
             self._database.vacuum.count_dead_entries(1)
         return commands
 
-    def _enter_sql(self) -> str:
+    def _enter_sql(self, may_run_code: bool = True) -> str:
         """Returns the last statements before the client's text, which depend only on the plan and the catalog."""
         plan = self._plan
         script = ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
@@ -753,7 +756,7 @@ class Evaluation:
         script += [NO_NESTED_LOOPS] if plan.skip_locked_scans else []
         script += ["SET LOCAL enable_seqscan = off"] if self._work.avoids_full_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [stored.table for stored in plan.tables])]
-        return "; ".join([*script, enter_sql(self._database, plan.times)])
+        return "; ".join([*script, enter_sql(self._database, plan.times, may_run_code)])
 
     def _used_entries(self) -> list[TableDef]:
         return [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]

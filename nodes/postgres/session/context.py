@@ -56,15 +56,27 @@ def _refill_sql(database: EmbeddedDatabase) -> str:
     return f"CALL txstore_refill({quote_literal(view)})" if view else ""
 
 
-def set_role_sql(database: EmbeddedDatabase) -> str:
-    """Returns the statement that switches the transaction to the client's role."""
-    return f"CALL pg_catalog.txstore_set_role({database.context.role_id}, {database.context.session_role_id})"
+def set_role_sql(database: EmbeddedDatabase, may_run_code: bool = True) -> str:
+    """Returns the statement that switches the transaction to the client's role.
+
+    If the text `may_run_code`, PostgreSQL also keeps that from leaving the role, which costs more than a small query.
+    """
+    context = database.context
+    if may_run_code:
+        return f"CALL pg_catalog.txstore_set_role({context.role_id}, {context.session_role_id})"
+    values = {
+        "txstore.role": f"'{context.role_id}'",
+        "txstore.session_role": f"'{context.session_role_id}'",
+        "role": f"pg_catalog.pg_get_userbyid({context.role_id})",
+    }
+    calls = [f"pg_catalog.txstore_real_set_config('{name}', {sql}, true)" for name, sql in values.items()]
+    return f"SELECT {', '.join(calls)}"
 
 
-def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
+def enter_sql(database: EmbeddedDatabase, times: TimeSettings, may_run_code: bool = True) -> str:
     """Returns the statements that come before a client's text. Raises BadRequest."""
     script = [time_settings_sql(times), *[f"SET LOCAL {name} = {sql}" for name, sql in _settings(database).items()]]
-    return "; ".join(filter(None, [_refill_sql(database), set_role_sql(database), *script]))
+    return "; ".join(filter(None, [_refill_sql(database), set_role_sql(database, may_run_code), *script]))
 
 
 def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:

@@ -44,13 +44,21 @@ DECLARE id oid := 5000000 + txstore_real_pg_backend_pid(); BEGIN
     END IF;
 END $$;
 
--- Switches the transaction to a role. Where code may run, the login is a member of it only meanwhile. So PostgreSQL
--- refuses each SET ROLE of users' code, and RESET ROLE leaves that code without privileges.
+-- Lets txstore_login make txstore the user of its session, or ends that. One transaction must have both calls.
+CREATE PROCEDURE pg_catalog.txstore_allow_authorization(allows bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET lock_timeout = 0 AS $$ BEGIN
+    UPDATE pg_authid SET rolsuper = allows WHERE oid = 'txstore_login'::regrole;
+END $$;
+
+-- Switches the transaction to a role. Where code may run, it first returns to the login until the rollback, and that is a
+-- member of the role only meanwhile. So PostgreSQL refuses each SET ROLE or SET SESSION AUTHORIZATION of users' code, and
+-- RESET leaves that code without privileges.
 -- With txstore.guards_domains, the CHECKs of domains are paused whenever the role is our own (loader.py).
 CREATE PROCEDURE pg_catalog.txstore_become(role regrole) LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
 DECLARE guards_domains bool := txstore_real_current_setting('txstore.guards_domains', true) = 'on'; BEGIN
     IF guards_domains AND CURRENT_USER = 'txstore' THEN CALL txstore_pause_domains(false); END IF;
+    IF SESSION_USER = 'txstore' AND role <> 'txstore'::regrole THEN SET LOCAL SESSION AUTHORIZATION DEFAULT; END IF;
     IF SESSION_USER <> 'txstore' THEN CALL txstore_lend_role(role); END IF;
     EXECUTE format('SET LOCAL ROLE %s; SET LOCAL txstore.acts_as_owner = off', role);
     IF SESSION_USER <> 'txstore' THEN CALL txstore_lend_role(NULL); END IF;
@@ -64,6 +72,9 @@ CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole)
         role::pg_catalog.oid, session_role::pg_catalog.oid);
     CALL pg_catalog.txstore_become(role);
 END $$;
+
+-- A statement that can run no code takes its role by this function instead (session/context.py).
+GRANT EXECUTE ON FUNCTION set_config TO txstore;
 
 -- Switches to the owner of a table within our own statement, and returns true. The role txstore has passed the statement's
 -- checks by then, so only the code in an index or a generated column notices it.

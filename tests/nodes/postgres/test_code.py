@@ -6,12 +6,16 @@ import io
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from unittest.mock import patch
 
 import pytest
 
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.execution.external import BATCH_ROWS
+from nodes.postgres.worker import process
+from nodes.sql.gather.read_context import ReadContext
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest, NotSupported, StoreError
 
@@ -30,6 +34,7 @@ def create_trigger(store, event, body):
         "SET ROLE txstore",
         "SET ROLE pg_monitor",
         "SET SESSION AUTHORIZATION txstore",
+        "CALL txstore_allow_authorization(true); SET SESSION AUTHORIZATION txstore",
         "CALL txstore_become('txstore')",
         "CALL txstore_lend_role('txstore'); SET ROLE txstore",
         "SELECT txstore_act_as_owner('s.secret')",
@@ -52,6 +57,33 @@ def test_postgres_itself_keeps_code_in_its_role(escape):
             assert connection.rows("ROLLBACK TO made; SELECT CURRENT_USER, count(*) FROM s.secret") == [
                 ["txstore", "0"]
             ]
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_confined"),
+    [
+        ("SELECT j -> 'a' FROM t", False),
+        ("UPDATE t SET j = j || '{}'", False),
+        ("SELECT j -> 'a', pg_input_is_valid('1', j ->> 'type') FROM t", True),
+        ("SELECT j -> 'a' FROM t, jsonb_to_record(j) AS r (unused checked)", True),
+        ("SELECT j -> 'a' FROM tested", True),
+    ],
+)
+def test_only_a_statement_that_can_run_no_code_takes_its_role_without_writing_a_membership(sql, is_confined):
+    schema = embedded_postgres.Schema(
+        "CREATE FUNCTION f(int) RETURNS bool LANGUAGE plpgsql AS 'BEGIN RETURN true; END'",
+        "CREATE DOMAIN checked AS int CHECK (f(VALUE))",
+        "CREATE TABLE t (id int PRIMARY KEY, j jsonb)",
+        "CREATE VIEW tested AS SELECT j FROM t WHERE pg_input_is_valid('1', j ->> 'type')",
+    )
+    with closing(schema.engine):
+        bound = schema.bind(sql)
+        work = EvaluateGathered(ReadContext(0, schema.shards), bound.gathered, bound.columns, [[]], [], b"")
+        connection = process.database.connection
+        with patch.object(connection, "send_ahead", wraps=connection.send_ahead) as pipelines:
+            assert work.run(schema.engine).error is None
+    sent = [command.sql for call in pipelines.call_args_list for command in call.args[0]]
+    assert any("txstore_set_role" in sql for sql in sent) == is_confined
 
 
 def test_code_does_not_become_the_superuser_even_with_the_role_that_loads_rows():
