@@ -169,13 +169,15 @@ class _WorkerState:
         return self.catalogs
 
     def database_for(
-        self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer, context: StatementContext
+        self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer, context: StatementContext, seed: bytes = b""
     ) -> EmbeddedDatabase:
         """Returns the embedded database for a task, in step with the catalog. The arguments are those of
         `with_database`.
         """
         catalog = self.read_catalogs(evaluator, catalog_ts, context).of(context, layer)
         database = self.connected(database_def(catalog.entries.database))
+        if database.kept_rows is not None and database.kept_rows.statement != seed:
+            database.release_rows()
         database.vacuum.wait()
         # Past entries keep their versions when their privileges change, so plans for them need the catalog's version.
         source = evaluator, catalog_ts, catalog.entries.version if catalog_ts else layer.version
@@ -183,6 +185,7 @@ class _WorkerState:
             self.plans = PlanCache(WORKER_CACHE_BYTES)
             self._planned_for = source
         if database.revision is not catalog.revision:
+            database.release_rows()
             database.connection.prepared.drop_all()
             with self.maintenance():
                 is_usable = database.sync(catalog.entries, catalog.changed_since(database.revision))
@@ -202,11 +205,23 @@ class _WorkerState:
             self.on_broken([(entry.id, entry.version, f"{entry.kind} {entry.sql_name} {where}") for entry in entries])
 
     def tidy_up(self) -> None:
-        """Ends the transaction of the database in use, and closes that if it keeps much memory."""
+        """Ends the transaction of the database in use, unless it `keeps_rows`. Closes it if it keeps much memory."""
         if self.database is not None:
-            self.database.connection.settle()
+            if not self.keeps_rows:
+                self.database.connection.settle()
             if self.database.connection.is_bloated:
                 self.disconnect()
+
+    @property
+    def keeps_rows(self) -> bool:
+        return self.database is not None and self.database.kept_rows is not None
+
+    def release_rows(self) -> None:
+        """Stops keeping rows for a run that has not come (catalog/kept_rows.py)."""
+        if self.database is not None:
+            with suppress(PostgresLost):
+                self.database.release_rows()
+            self.tidy_up()
 
     def disconnect(self) -> None:
         """Closes the database that is in use."""
@@ -227,16 +242,17 @@ def with_database[T](
     task: Callable[[EmbeddedDatabase], T],
     layer: CatalogLayer = NO_LAYER,
     context: StatementContext = DEFAULT_CONTEXT,
+    seed: bytes = b"",
 ) -> T:
     """Runs `task` with an embedded database that follows the catalog, and returns its result.
 
     `evaluator` is the store of `s0` that has the catalog. A nonzero `catalog_ts` selects the catalog as of that
     timestamp. `layer` has a transaction's uncommitted schema changes, which lie over it. If the server dies, the task
-    runs once more when it is back.
+    runs once more when it is back. The database may still have the kept rows of the statement with this `seed`.
     """
     try:
         with suppress(PostgresLost):
-            return task(process.database_for(evaluator, catalog_ts, layer, context))
+            return task(process.database_for(evaluator, catalog_ts, layer, context, seed))
         process.disconnect()
         return task(process.database_for(evaluator, catalog_ts, layer, context))
     finally:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import resource
+import select
 import socket
 import struct
 from collections import OrderedDict
@@ -42,6 +43,7 @@ MAX_RESULT_BYTES = MAX_NODE_BYTES - (64 << 10)  # leaves room in a frame for the
 MAX_KEPT_SQLITE_BYTES = 128 << 20  # between tasks; reading the largest row takes about 300 MiB
 RELEASE_INTERVAL_BYTES = 16 << 20  # of tasks; see `TaskRunner.close_bloated_connections`
 MAX_OPEN_STORES = 8
+KEEP_ROWS_S = 0.5  # how long an idle worker keeps the rows of a run of code for the next one
 GC_THRESHOLD = 50_000  # a task makes several objects for each row, and they form no cycles
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -73,6 +75,8 @@ def serve(channel: socket.socket) -> None:
         runner.close_deleted_stores()
         runner.close_bloated_connections(len(body))
         garbage.poll()
+        if process.keeps_rows and not select.select([channel], [], [], KEEP_ROWS_S)[0]:
+            process.release_rows()
 
 
 class TaskRunner:

@@ -10,8 +10,10 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.postgres import loader
 from nodes.postgres.client.connection import PostgresConnection
 from nodes.postgres.routines.code import EvaluateCode
+from nodes.postgres.worker import process, with_database
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
 from txstore.protocol.messages import TxnOp, TxnRequest
@@ -52,6 +54,19 @@ def runs_of(client: Client, sql: str, *params: Any) -> int:
     with patch.object(EvaluateCode, "run", autospec=True, side_effect=EvaluateCode.run) as run:
         client.rounds(sql, *params)
     return run.call_count
+
+
+@contextmanager
+def holding(client: Client, sql: str, *params: Any) -> Iterator[None]:
+    interactive = client.driver.gateway.interactive
+    client.rounds_of(partial(interactive.begin, client.user, b""))
+    id = client.response.id
+    statement = Statement(sql, list(params), isolation=Isolation.READ_COMMITTED)
+    client.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.RUN, 0, [statement], user=client.user)))
+    try:
+        yield
+    finally:
+        client.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.COMMIT, user=client.user)))
 
 
 def learn_edit(client: Client) -> None:
@@ -146,6 +161,72 @@ def test_a_kept_check_replaces_no_constraint_of_a_user(app: Client) -> None:
     assert admin.rows("INSERT INTO forms VALUES ('[]')") == "constraint"
 
 
+class TestKeptRows:
+    """Each statement has a text of its own, so that no profile spares it a run."""
+
+    @pytest.fixture(scope="class", autouse=True)
+    @staticmethod
+    def admin(app: Client) -> Client:
+        admin = Client(app.cluster, 1)
+        for sql in (
+            "CREATE TABLE parts (id int PRIMARY KEY, doc int, uses int DEFAULT 0)",
+            "INSERT INTO parts SELECT n, 101 + n % 9 FROM generate_series(1, 600) AS n",
+            """CREATE FUNCTION ids(first int, last int) RETURNS int[] LANGUAGE plpgsql AS $$ BEGIN
+                RETURN ARRAY(SELECT id FROM parts WHERE id BETWEEN first AND last); END $$""",
+            """CREATE FUNCTION is_wanted(id int, doc int) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN
+                RETURN id = 1 OR owner_of(doc) IS NULL; END $$""",
+            "GRANT ALL ON parts TO app",
+        ):
+            admin.rounds(sql)
+        return admin
+
+    @contextmanager
+    def loaded_parts(self) -> Iterator[list[int]]:
+        """Yields a list that gets the ids of all parts that the block loads."""
+        ids = list[int]()
+        with (
+            patch.object(loader, "insert_rows", wraps=loader.insert_rows) as inserts,
+            patch.object(loader, "copy_in", wraps=loader.copy_in) as copies,
+        ):
+            yield ids
+        calls = inserts.call_args_list + copies.call_args_list
+        ids += [row[0] for call in calls if call.args[0].name == "parts" for row in call.args[1]]
+
+    @pytest.mark.parametrize("count", [30, 600])
+    def test_each_row_is_loaded_once(self, app: Client, count: int) -> None:
+        with self.loaded_parts() as ids:
+            assert runs_of(app, f"SELECT count(owner_of(doc)) AS of_{count} FROM parts WHERE id <= $1", count) > 3
+        assert (app.response.results[0].rows, ids) == ([[count]], list(range(1, count + 1)))
+
+    def test_a_run_that_finds_no_kept_rows_loads_them_again(self, app: Client) -> None:
+        run = EvaluateCode.run
+
+        def after_another_task(task: EvaluateCode, evaluator: Any) -> Any:
+            query = "SELECT count(*) FROM parts"
+            assert with_database(evaluator, 0, lambda database: database.connection.rows(query)) == [["0"]]
+            return run(task, evaluator)
+
+        def in_a_new_worker(task: EvaluateCode, evaluator: Any) -> Any:
+            process.disconnect()
+            return run(task, evaluator)
+
+        app.rounds("SELECT ids(1, 1)")
+        for wrapper in after_another_task, in_a_new_worker:
+            with patch.object(EvaluateCode, "run", wrapper):
+                sql = f"SELECT count(owner_of(doc)) AS {wrapper.__name__} FROM parts WHERE id <= 30"
+                assert app.rows(sql) == [[30]]
+
+    def test_the_order_of_rows_does_not_show_which_run_has_found_them(self, app: Client) -> None:
+        assert app.rows("SELECT ids(1, (ids(31, 60))[30])") == [[list(range(1, 61))]]
+
+    def test_a_row_that_only_an_earlier_run_has_changed_stays_unlocked(self, app: Client, admin: Client) -> None:
+        sql = "UPDATE parts SET uses = uses + 1 WHERE id <= 30 AND is_wanted(id, doc)"
+        with self.loaded_parts() as ids, holding(app, sql):
+            assert admin.rows("SELECT count(*) FROM (SELECT FROM parts WHERE id = 2 FOR UPDATE NOWAIT)") == [[1]]
+        assert ids.count(30) < 3
+        assert app.rows("SELECT id FROM parts WHERE uses > 0") == [[1]]
+
+
 class TestWriteByKey:
     """Its trigger usually only writes, so it locks its row without searching a snapshot."""
 
@@ -173,39 +254,27 @@ class TestWriteByKey:
     def learn(self, app: Client, holder: Client) -> None:
         assert [runs_of(app, self.SELL, 1, 5) for _ in range(4)][-1] == 1
 
-    @contextmanager
-    def holding(self, client: Client, sql: str, *params: Any) -> Iterator[None]:
-        interactive = client.driver.gateway.interactive
-        client.rounds_of(partial(interactive.begin, client.user, b""))
-        id = client.response.id
-        statement = Statement(sql, list(params), isolation=Isolation.READ_COMMITTED)
-        client.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.RUN, 0, [statement], user=client.user)))
-        try:
-            yield
-        finally:
-            client.rounds_of(partial(interactive.handle, TxnRequest(0, id, TxnOp.COMMIT, user=client.user)))
-
     def test_another_search_of_its_trigger_waits_for_no_lock_and_wastes_no_id(
         self, app: Client, holder: Client
     ) -> None:
-        with self.holding(holder, "UPDATE owners SET name = name WHERE id = 201"):
+        with holding(holder, "UPDATE owners SET name = name WHERE id = 201"):
             assert app.rows(self.SELL, 2, -1) == []
         assert app.rows("SELECT units FROM stock WHERE id = 2") == [[9]]
         assert app.rows("SELECT max(id) - count(*) FROM sales") == [[0]]
 
     def test_it_does_not_wait_for_a_row_that_is_being_inserted(self, app: Client, holder: Client) -> None:
-        with self.holding(holder, "INSERT INTO stock VALUES (20, 0)"):
+        with holding(holder, "INSERT INTO stock VALUES (20, 0)"):
             assert app.rows(self.SELL, 20, 5) == []
             assert app.response.results[0].row_count == 0
 
     def test_it_keeps_no_lock_on_a_missing_row(self, app: Client, holder: Client) -> None:
-        with self.holding(app, self.SELL, 21, 5):
+        with holding(app, self.SELL, 21, 5):
             assert holder.rows("INSERT INTO stock VALUES (21, 0)") == []
 
     def test_its_trigger_keeps_its_writes_and_the_lock_of_a_row_that_it_spares(
         self, app: Client, holder: Client
     ) -> None:
-        with self.holding(app, self.SELL, 3, -2):
+        with holding(app, self.SELL, 3, -2):
             holder.rows("SELECT FROM stock WHERE id = 3 FOR UPDATE NOWAIT")
             assert holder.response.info.sqlstate == "55P03"
         assert app.rows("SELECT count(*) FROM sales WHERE units = -2") == [[1]]

@@ -7,8 +7,8 @@ The database is only a cache. It *loads* an entry when a statement needs it, and
 So neither the number of tables nor the history of the schema makes a statement or a start slower. Its table
 `txstore_loaded` lists what it holds, so the next worker can go on with it.
 
-*Invariants*: between two tasks every table is empty, except in the database of execution/table_cache.py.
-Everything that the database holds is as the catalog says.
+*Invariants*: a task finds every table empty, except in the database of execution/table_cache.py, and except for
+the rows of its own statement (kept_rows.py). Everything that the database holds is as the catalog says.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import AbstractContextManager
 from typing import NamedTuple, cast
@@ -29,6 +30,7 @@ from nodes.postgres.catalog import privileges
 from nodes.postgres.catalog.altering import alter_table_sql
 from nodes.postgres.catalog.collations import fold
 from nodes.postgres.catalog.databases import listing_sql
+from nodes.postgres.catalog.kept_rows import SAVEPOINT, KeptRows
 from nodes.postgres.catalog.names import NameResolver
 from nodes.postgres.catalog.objects import ObjectIndex
 from nodes.postgres.catalog.scripts import (
@@ -139,6 +141,8 @@ class EmbeddedDatabase:
         self._loaded: dict[str, LoadedEntry] = {}
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
         self._derived = LruCache[Hashable, object](MAX_DERIVED_BYTES)
+        self.kept_rows: KeptRows | None = None
+        self._kept_versions = Counter[str]()  # what the runs with these rows have put into each table, by SQL name
         self.version_checks = VersionChecks(connection)
         self.objects = ObjectIndex(connection, lambda: self.entries)
         self.names = NameResolver(connection, self.entry_of)
@@ -587,10 +591,28 @@ class EmbeddedDatabase:
         `filled` says how many rows the transaction has put into each table, by SQL name. None means that it has changed
         the schema instead. So a transaction that has done both calls this twice.
         """
+        earlier = self._kept_versions
+        self.kept_rows = None
         if not self.connection.is_open:
             return
         self.connection.roll_back()
-        self.vacuum.after_rollback(filled)
+        if earlier:
+            self._kept_versions = Counter()
+            earlier.update(filled or {})
+        self.vacuum.after_rollback(earlier or filled)
+
+    def keep_rows(self, kept: KeptRows, filled: dict[str, int]) -> None:
+        """Works like `roll_back`, but keeps the rows that were filled in before the savepoint."""
+        self.connection.roll_back_to(SAVEPOINT)
+        self.kept_rows = kept
+        self._kept_versions.update(filled)
+
+    def release_rows(self) -> None:
+        """Rolls back the `kept_rows`, if there are any."""
+        if self.kept_rows is not None:
+            if self.connection.is_at_savepoint:
+                self.connection.resume()
+            self.roll_back({})
 
     def derived[T](self, key: Hashable, compute: Callable[[], T], size: int = 0) -> T:
         """Returns what `compute` returns, and remembers that until the catalog changes. Nobody may change the value.

@@ -174,6 +174,8 @@ class PostgresConnection:
         self._syncs = 0  # its synchronization points that have not been read
         self._must_succeed = False  # the session ends if it fails
         self._owes_rollback = False
+        self.is_at_savepoint = False  # see `roll_back_to`
+        self._forgotten_routines: set[str] = set()  # a rollback would bring their plans back
         self.planned_routines: set[str] = set()  # as in `sandbox.routines_in`; those that may have cached plans
         self._readable = select.poll()
         self._readable.register(connection.socket, select.POLLIN)
@@ -310,8 +312,16 @@ class PostgresConnection:
         return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
 
     def rows(self, query: str) -> list[list[str]]:
-        """Runs our own query, and returns the `texts` of its rows."""
-        return texts(self.run(query)[-1])
+        """Runs our own query, and returns the `texts` of its rows. A SELECT leaves a transaction at its savepoint."""
+        if not (self.is_at_savepoint and query.startswith("SELECT ")):
+            return texts(self.run(query)[-1])
+        self.resume()
+        try:
+            result = self.run(query)[-1]
+        finally:
+            self._owes_rollback = True
+        self.is_at_savepoint = True
+        return texts(result)
 
     def send(self, script: str) -> None:
         """Sends statements that run no code of users, without waiting. The next call skips their results."""
@@ -327,20 +337,34 @@ class PostgresConnection:
         self._begin(lambda: None)
         self._owes_rollback = True
 
+    def roll_back_to(self, savepoint: str) -> None:
+        """Rolls back to a savepoint, without waiting. The rest is as after `roll_back`, unless `resume` comes first."""
+        self._begin(lambda: None)  # the last reports may name further routines
+        self._forgotten_routines |= self.planned_routines
+        self._begin(self._send_rollback, f"ROLLBACK TO {savepoint}")
+        self._owes_rollback = self.is_at_savepoint = True
+
+    def resume(self) -> None:
+        """Lets the transaction that `is_at_savepoint` go on."""
+        assert self.is_at_savepoint, "another request has ended the transaction"
+        self._owes_rollback = self.is_at_savepoint = False
+
     def settle(self) -> None:
         """Sends the rollback that is due, without waiting. If that fails, the next request finds the session lost."""
         if self._owes_rollback and self.is_open:
-            self._owes_rollback = False
+            self._owes_rollback = self.is_at_savepoint = False
+            self.planned_routines |= self._forgotten_routines
+            self._forgotten_routines = set()
             try:
-                self._begin(self._send_rollback)
+                self._begin(self._send_rollback, "ROLLBACK")
             except PostgresLost:
                 self.close()
 
-    def _send_rollback(self) -> None:
+    def _send_rollback(self, sql: str) -> None:
         """Also makes the session forget the plans of users' routines, which PostgreSQL would not report to the sandbox
         again. DISCARD PLANS would hit our own too.
         """
-        commands = [Command("ROLLBACK")]
+        commands = [Command(sql)]
         if self.planned_routines:
             names = msgspec.json.encode(self.planned_routines).decode()
             commands.append(Command("CALL pg_catalog.txstore_forget_plans($1)", (names,)))

@@ -80,7 +80,7 @@ MAX_LOADED_ENTRIES = 10_000  # of one table's indexes; more take longer than sus
 MAX_GENERIC_ARRAY_CHARACTERS = 500
 
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)  # these show the bodies of routines
-_UNTOUCHED = "WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
+_UNTOUCHED = "WHERE xmax = '0' OR txstore_is_earlier_locker(xmax)"  # finds the rows that the run has not locked
 
 
 class PreparedPlan:
@@ -621,13 +621,12 @@ class Evaluation:
         connection = self._database.connection
         plan = self._plan
         inserts = [
-            loader.insert_rows(stored.table, table_rows, plan.loaded_columns.get(at, ()))
-            for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))
-            if table_rows
+            loader.insert_rows(plan.tables[at].table, table_rows, plan.loaded_columns.get(at, ()))
+            for at, table_rows in self._missing_rows().items()
         ]
         commands = [
             *self._first_commands(),
-            *self._without_triggers(inserts),
+            *self._enclosed(inserts),
             *queries,
             *self._session_commands(),
             *enter,
@@ -635,8 +634,13 @@ class Evaluation:
         connection.send_ahead([*commands, *self._commands_ahead()])
         return connection.fetch(commands)
 
-    def _without_triggers(self, fills: list[Command]) -> list[Command]:
-        filled = [stored.table for stored, table_rows in zip(self._plan.tables, self._rows, strict=True) if table_rows]
+    def _missing_rows(self) -> dict[int, list[Row]]:
+        """Returns the rows that are to be filled in, for each table that has any."""
+        return {at: table_rows for at, table_rows in enumerate(self._rows) if table_rows}
+
+    def _enclosed(self, fills: list[Command]) -> list[Command]:
+        """Returns the commands that fill in the `_missing_rows`, with those that must surround them."""
+        filled = [self._plan.tables[at].table for at in self._missing_rows()]
         return loader.without_triggers(self._database, filled, fills)
 
     def _commands_ahead(self) -> list[Command]:
@@ -664,21 +668,24 @@ class Evaluation:
     def _fill_by_script(self, queries: list[Command], suspends: bool) -> list[Result]:
         """Fills the tables by COPY, and returns the results of the `queries` on them."""
         plan = self._plan
+        missing = self._missing_rows()
         fills = [
             loader.copy_in(
-                stored.table,
+                plan.tables[at].table,
                 table_rows,
-                runs_code=routines.has_index_with_code(self._database.entries, stored.table),
-                analyses=plan.runs_code or len(plan.scans) > 1,  # a single scan leaves PostgreSQL little to choose
+                runs_code=routines.has_index_with_code(self._database.entries, plan.tables[at].table),
+                analyses=False,
                 projection=plan.loaded_columns.get(at, ()),
             )
-            for at, (stored, table_rows) in enumerate(zip(plan.tables, self._rows, strict=True))
-            if table_rows
+            for at, table_rows in missing.items()
         ]
+        is_analysed = plan.runs_code or len(plan.scans) > 1  # a single scan leaves PostgreSQL little to choose
+        large = [plan.tables[at].table for at in missing if is_analysed and len(self._rows[at]) > loader.ANALYSED_ROWS]
         script = [self._begin_sql()]
         script += [loader.suspend_rules_sql(stored.table for stored in plan.tables)] if suspends else []
         copies = [Command(statement) for statement, _ in fills]
-        script.append(script_of([*(copies if suspends else self._without_triggers(copies)), *queries]))
+        copies += [Command(loader.analyze_sql(table.sql_name)) for table in large]
+        script.append(script_of([*(copies if suspends else self._enclosed(copies)), *queries]))
         if suspends:
             skipped = ["'{}'", *map(self._unused_indexes_sql, self._with_costly_indexes())]
             script.append(self._resume_sql(" || ".join(skipped)))

@@ -64,7 +64,7 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
 
     def run(self, evaluator: Evaluator) -> CodeResult:
         work = self.task.work
-        return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
+        return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context, work.seed)
 
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
         original = self.task.work.gathered.plan

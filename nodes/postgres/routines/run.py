@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 
 import msgspec
 from msgspec.structs import replace
 
 from nodes.postgres import loader
+from nodes.postgres.catalog import kept_rows
+from nodes.postgres.catalog.kept_rows import KeptRows
 from nodes.postgres.catalog.objects import ObjectNames
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json, json_text
@@ -57,6 +59,8 @@ class CodeRun(Evaluation):
     """An evaluation that lets code use tables, and records what it does."""
 
     _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
+    _resumed: KeptRows | None = None  # the rows that the tables have from the last run
+    _kept: KeptRows | None = None  # all its rows, if they are filled in before a savepoint
 
     def discover(self, discovery: Discovery, is_external: bool, whole: set[int], expects_more_rows: bool) -> CodeResult:
         """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
@@ -88,6 +92,9 @@ class CodeRun(Evaluation):
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
                 self._dependencies().add([], self._before, whole)
+        lacks_rows = outcome.plan.scans or outcome.result.dependent_reads
+        if outcome.is_complete and not lacks_rows and not outcome.lacks_changes:
+            database.release_rows()
         return outcome
 
     def _dependencies(self) -> Dependencies:
@@ -181,7 +188,41 @@ class CodeRun(Evaluation):
             (deferred if waits or names[id] in fired else immediate).append(id)
         return deferred, immediate
 
+    def _try_to_fill(self, suspends: bool) -> list[Result]:
+        """Goes on with the rows that the last run has kept, if this one begins with the same."""
+        database = self._database
+        self._resumed = self._kept = None
+        # With withheld rows, the time of a run must not depend on what the last one has looked for.
+        is_keepable = not (suspends or self._guard.has_withheld_rows or self._discovery.unlocked)
+        if is_keepable and sum(map(len, self._rows)) >= kept_rows.MIN_ROWS:
+            begin_sql = self._begin_sql()
+            by_id = {stored.table.id: some for stored, some in zip(self._plan.tables, self._rows, strict=True)}
+            self._kept = KeptRows.of(self._work.seed, begin_sql, by_id)
+            earlier = database.kept_rows
+            if earlier is not None and database.connection.is_at_savepoint and earlier.begins(begin_sql, by_id):
+                self._resumed = earlier
+                database.connection.resume()
+        if self._resumed is None:
+            database.release_rows()
+        return super()._try_to_fill(suspends)
+
+    def _missing_rows(self) -> dict[int, list[Row]]:
+        missing = super()._missing_rows()
+        if self._resumed is None:
+            return missing
+        counts = {at: self._resumed.count(self._plan.tables[at].table.id) for at in missing}
+        return {at: some[counts[at] :] for at, some in missing.items() if len(some) > counts[at]}
+
+    def _enclosed(self, fills: list[Command]) -> list[Command]:
+        savepoint = [] if self._kept is None else [Command(f"SAVEPOINT {kept_rows.SAVEPOINT}")]
+        return [*super()._enclosed(fills), *savepoint]
+
+    def _first_commands(self) -> Sequence[Command]:
+        return commands_of(self._begin_sql())
+
     def _begin_sql(self) -> str:
+        if self._resumed is not None:
+            return kept_rows.RESUME_SQL
         keys = loader.prepare_keys_sql(self._indexes, self._plan.times, skips_loaded=True)
         guard = loader.GUARD_DOMAINS_SQL if self._reach.may_run_ddl else ""  # the code may create any index
         return "; ".join([super()._begin_sql(), guard, *self._added_checks, keys])
@@ -528,11 +569,21 @@ class CodeRun(Evaluation):
         self._database.vacuum.count_dead_entries(10 * (self._recorder.changes_schema or bool(self._recorder.refreshed)))
         if self._recorder.changes_schema:
             self._database.forget_types()
-        super()._roll_back(filled)
+        if self._resumed is not None:
+            for stored in self._plan.tables:
+                filled[stored.table.sql_name] -= self._resumed.count(stored.table.id)
+        has_run = self._locked_ids is not None and self._database.connection.is_open
+        if self._kept is not None and has_run and not (self._recorder.changes_schema or self._recorder.refreshed):
+            self._database.keep_rows(self._kept, filled)
+        else:
+            super()._roll_back(filled)
 
 
 class ExternalCodeRun(CodeRun, ExternalEvaluation):
-    """A run whose rows and changes are in temporary files."""
+    """A run whose rows and changes are in temporary files. It keeps none for the next one."""
+
+    def _try_to_fill(self, suspends: bool) -> list[Result]:
+        return super()._try_to_fill(suspends=True)
 
 
 def _set_local(settings: Mapping[str, str | None]) -> Command:

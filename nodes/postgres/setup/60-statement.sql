@@ -37,5 +37,24 @@ CREATE PROCEDURE pg_catalog.txstore_forget_plans(names jsonb) SECURITY DEFINER L
     UPDATE pg_proc SET procost = procost WHERE oid >= 16384 AND names ? split_part(proname, '"', 1);
 END $$;
 
+-- A kept row (catalog/kept_rows.py) still has the `xmax` of an earlier run that has locked or changed it. That is the id
+-- of a subtransaction or of a multixact. This notes the next id of each kind, before a run begins.
+CREATE PROCEDURE pg_catalog.txstore_note_lockers() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    PERFORM txstore_real_set_config('txstore.next_lockers',
+        format('{%s, %s}', pg_snapshot_xmax(pg_current_snapshot())::xid, 1 + txstore_real_mxid_age('1')), true);
+END $$;
+
+-- Returns whether an `xmax` is from an earlier run. Multixacts are rare, so their ids are below that of the transaction.
+-- If they are not, it returns false, which at worst locks more rows.
+CREATE FUNCTION pg_catalog.txstore_is_earlier_locker(locker xid) RETURNS bool STABLE SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$
+DECLARE next int8[] := nullif(txstore_real_current_setting('txstore.next_lockers', true), ''); id int8; own int8; BEGIN
+    IF next IS NULL THEN RETURN false; END IF;
+    id := locker::text;
+    own := pg_current_xact_id()::xid::text;
+    RETURN txstore_real_mxid_age('1') < own AND id < CASE WHEN id >= own THEN next[1] ELSE next[2] END;
+END $$;
+
 -- It would show the texts of other roles, and the names of our prepared statements (client/prepared.py).
 REVOKE EXECUTE ON FUNCTION txstore_real_pg_prepared_statement FROM PUBLIC;

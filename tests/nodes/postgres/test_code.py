@@ -80,10 +80,12 @@ def test_only_a_statement_that_can_run_no_code_takes_its_role_without_writing_a_
         bound = schema.bind(sql)
         work = EvaluateGathered(ReadContext(0, schema.shards), bound.gathered, bound.columns, [[]], [], b"")
         connection = process.database.connection
-        with patch.object(connection, "send_ahead", wraps=connection.send_ahead) as pipelines:
+        with (
+            patch.object(connection, "send_ahead", wraps=connection.send_ahead) as pipelines,
+            patch.object(connection, "run", wraps=connection.run) as scripts,
+        ):
             assert work.run(schema.engine).error is None
-    sent = [command.sql for call in pipelines.call_args_list for command in call.args[0]]
-    assert any("txstore_set_role" in sql for sql in sent) == is_confined
+    assert ("txstore_set_role" in str([pipelines.call_args_list, scripts.call_args_list])) == is_confined
 
 
 def test_code_does_not_become_the_superuser_even_with_the_role_that_loads_rows():
