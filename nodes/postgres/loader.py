@@ -22,8 +22,8 @@ from typing import NamedTuple
 import msgspec
 
 from nodes.graphs import closure
-from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.catalog.scripts import PAUSE_DOMAINS_SQL
+from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
+from nodes.postgres.catalog.scripts import PAUSE_CODE_SQL
 from nodes.postgres.client.connection import PostgresConnection, Result, texts
 from nodes.postgres.client.prepared import Command
 from nodes.sql.catalog import Catalog
@@ -46,8 +46,8 @@ ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more 
 MAX_CACHED_TABLES = 512  # the statements for so many tables are kept
 
 OWN_ROLE_SQL = "CALL pg_catalog.txstore_become('txstore')"  # ends the role of a client, or of a table's owner
-# Until the rollback, domains have their CHECKs only while the transaction has another role than ours.
-GUARD_DOMAINS_SQL = f"SET LOCAL txstore.guards_domains = on; {PAUSE_DOMAINS_SQL}"
+# Until the rollback, the planner runs users' code only while the transaction has another role than ours.
+GUARD_CODE_SQL = f"SET LOCAL txstore.guards_code = on; {PAUSE_CODE_SQL}"
 STORED_TIMES = TimeSettings("UTC", "ISO, MDY", "postgres")  # stored texts have these settings, whatever the session's
 _GEOMETRIC_INDEX = re.compile(r" USING (sp)?gist .*\b(point|box|polygon|circle)\b", re.I | re.S)
 
@@ -120,18 +120,20 @@ def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool 
     return _with_writers_times(f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})")
 
 
-def guard_domains_sql(database: EmbeddedDatabase, tables: Iterable[TableDef]) -> str:
-    """Returns GUARD_DOMAINS_SQL if our own statements on these tables could run the CHECK of a domain, or else "".
+def guard_code_sql(database: EmbeddedDatabase, tables: Iterable[TableDef]) -> str:
+    """Returns GUARD_CODE_SQL if our own statements on these tables could run a user's code, or else "".
 
     Each of them plans the expressions of the table's indexes, before it can switch to the role of its owner.
     """
 
     def needs_guard(table: TableDef) -> bool:
         index_defs = [entry for entry in database.entries.dependents(table) if entry.kind == EntryKind.INDEX]
-        return database.may_use_domain(filter(_may_run_code, index_defs))
+        with_code = list(filter(_may_run_code, index_defs))
+        return any(index.calls_routine for index in with_code) or database.may_use_domain(with_code)
 
-    needs = [database.derived((guard_domains_sql, table.id), partial(needs_guard, table)) for table in tables]
-    return GUARD_DOMAINS_SQL if any(needs) else ""
+    needs = [database.derived((guard_code_sql, table.id), partial(needs_guard, table)) for table in tables]
+    database.vacuum.count_dead_entries(5 * any(needs))
+    return GUARD_CODE_SQL if any(needs) else ""
 
 
 def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], fills: list[Command]) -> list[Command]:
@@ -183,11 +185,31 @@ def copy_in(
     elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
         script = _with_writers_times(f"{script} WHERE {act_as_owner_sql(sql_name)}; {OWN_ROLE_SQL}")
     script = as_table(table, script, sql_name)
-    if generated := [quote_literal(name) for position, name in names.items() if table.columns[position].is_generated]:
-        # COPY refuses generated columns, so they count as ordinary ones meanwhile.
-        toggle = f"CALL txstore_toggle_generated({quote_literal(sql_name)}, ARRAY[{', '.join(generated)}])"
-        script = f"{toggle}; {script}; {toggle}"
-    return script + analyze, data.encode()
+    return _taking_generated(table, sql_name, names, script) + analyze, data.encode()
+
+
+def copy_by_scratch_table(
+    table: TableDef, rows: Sequence[Row], sql_name: str, names: dict[int, str], role_sql: str, enter_sql: str
+) -> tuple[str, bytes]:
+    """Works like `copy_in`, but reads the rows' texts after `role_sql`, and so under the default search path. Only the
+    table's defaults and CHECKs follow `enter_sql`.
+    """
+    scratch = f"{SCRATCH_SCHEMA}.copied"
+    columns = ", ".join(map(quote, names.values()))
+    create = f"CREATE SCHEMA {SCRATCH_SCHEMA}; CREATE TABLE {scratch} AS SELECT {columns} FROM {sql_name} WITH NO DATA"
+    grant = f"GRANT USAGE ON SCHEMA {SCRATCH_SCHEMA} TO PUBLIC; GRANT SELECT, INSERT ON {scratch} TO PUBLIC"
+    copy = f"{role_sql}; COPY {scratch} FROM STDIN; {OWN_ROLE_SQL}"
+    insert = f"INSERT INTO {sql_name} ({columns}) OVERRIDING SYSTEM VALUE TABLE {scratch}"
+    insert = as_table(table, f"{enter_sql}; {insert}; {OWN_ROLE_SQL}; SET LOCAL search_path TO DEFAULT", sql_name)
+    _, data = copy_in(table, rows, names=names)
+    return f"{create}; {grant}; {copy}; {_taking_generated(table, sql_name, names, insert)}", data
+
+
+def _taking_generated(table: TableDef, sql_name: str, names: dict[int, str], script: str) -> str:
+    """Encloses a script that fills these columns, so that generated ones count as ordinary ones meanwhile."""
+    generated = [quote_literal(name) for position, name in names.items() if table.columns[position].is_generated]
+    toggle = f"CALL txstore_toggle_generated({quote_literal(sql_name)}, ARRAY[{', '.join(generated)}])"
+    return f"{toggle}; {script}; {toggle}" if generated else script
 
 
 def _has_insert_trigger(database: EmbeddedDatabase, table: TableDef) -> bool:

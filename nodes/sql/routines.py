@@ -124,7 +124,9 @@ def may_reach_routine(entries: Catalog, identifiers: set[str], used: list[TableD
         return False
     needed = closure([*used, *entries.mentioned(identifiers)], entries.dependencies)
     converts = any(_CONVERTS_TO_ANY_TYPE.search(f"{identifier}(") for identifier in identifiers)
-    return converts or any(entry.kind in ROUTINES or _may_use_any_domain(entry) for entry in needed)
+    return converts or any(
+        entry.kind in ROUTINES or _may_use_any_domain(entry) or has_index_with_code(entries, entry) for entry in needed
+    )
 
 
 def _may_use_any_domain(entry: TableDef) -> bool:

@@ -49,6 +49,11 @@ def test_it_has_the_errors_of_execute(session: SimSession, call: str, sqlstate: 
     assert session.run(f"EXPLAIN EXECUTE {call}") == session.run(f"EXECUTE {call}") == [sqlstate]
 
 
+def test_an_unknown_option_is_an_error(session: SimSession) -> None:
+    for explained in ("EXECUTE setting (1)", "EXECUTE reading (1, '')", READ):
+        assert session.run(f"EXPLAIN (NOPE) {explained}") == ["42601"]
+
+
 @pytest.mark.parametrize("query", ["(VALUES (1))", "(TABLE t)", "((SELECT 1))"])
 def test_a_query_in_parentheses_is_no_list_of_options(session: SimSession, query: str) -> None:
     assert session.run(f"PREPARE q AS {query}; EXPLAIN EXECUTE q", "DEALLOCATE q")[-2] == "EXPLAIN"

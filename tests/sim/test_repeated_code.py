@@ -16,6 +16,7 @@ from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import process, with_database
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
+from tests.sim.workloads.keyed_triggers import KeyedTriggerWorkload
 from txstore.protocol.messages import TxnOp, TxnRequest
 from txstore.protocol.requests import Isolation, Statement
 
@@ -290,3 +291,9 @@ class TestWriteByKey:
         with patch.object(EvaluateCode, "run", noting_key):
             app.rounds(self.SELL, 4, -1)
         assert (len(keys) > 2, len(set(keys))) == (True, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(20))
+def test_random_writes_by_key_with_a_trigger_keep_their_promises(seed: int) -> None:
+    KeyedTriggerWorkload(seed, rounds=12, pauses=seed % 2 == 1).run()

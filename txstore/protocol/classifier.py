@@ -91,7 +91,7 @@ def explain_length(words: list[str]) -> int:
 
 def asks_to_analyze(words: list[str]) -> bool:
     """Returns whether a statement is an EXPLAIN with the option ANALYZE. That option makes a write take effect, so this
-    raises BadRequest unless its value is clear, and the other options are valid beside it.
+    raises BadRequest unless its value is clear, and the other options are known, and valid beside it.
     """
     options = words[1 : explain_length(words)]
     if options[:1] != ["("]:
@@ -105,8 +105,10 @@ def asks_to_analyze(words: list[str]) -> bool:
             if value not in ("", "true", "on", "1", *_FALSE):
                 raise BadRequest("analyze requires a Boolean value", sqlstate="42601")
             analyzes = value not in _FALSE
-        elif name.strip('"') not in _EXPLAIN_OPTIONS and not (name == "generic_plan" and value in _FALSE):
-            invalid = name
+        elif name.strip('"') == "generic_plan":
+            invalid = "" if value in _FALSE else name
+        elif name.strip('"') not in _EXPLAIN_OPTIONS:
+            raise BadRequest(f'unrecognized EXPLAIN option "{name:.80}"', sqlstate="42601")
     if analyzes and invalid:
         raise BadRequest(f'EXPLAIN ANALYZE cannot have the option "{invalid:.80}"', sqlstate="42601")
     return analyzes

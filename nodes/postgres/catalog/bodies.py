@@ -99,8 +99,11 @@ def written_body(script: str) -> str:
     """Returns a routine's body as its user wrote it, without its quotes, for queries of `pg_proc.prosrc`. Returns "" if
     `adapted_function` leaves the body alone, because PostgreSQL then has the right one.
     """
-    if adapted_function(script) == script:
-        return ""
+    return "" if adapted_function(script) == script else quoted_body(script)
+
+
+def quoted_body(script: str) -> str:
+    """Returns a routine's body without its quotes, or "" if it is in the SQL standard's form, which has none."""
     return _without_quotes(_body_of(script))
 
 

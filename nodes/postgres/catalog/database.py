@@ -40,7 +40,7 @@ from nodes.postgres.catalog.scripts import (
     literal_list,
     needs_stubs,
     order_sql,
-    with_paused_domains,
+    with_paused_code,
     with_stubs,
     without_domain_checks,
 )
@@ -542,7 +542,7 @@ class EmbeddedDatabase:
         )
         scripts = list(map(self._loading_sql, entries))
         if self.may_use_domain(entries):
-            scripts = with_paused_domains(scripts)
+            scripts = with_paused_code(scripts)
         insert = _insert_sql(loaded)
         # The loader borrows the loaded entries that the new ones need, and hands them back afterwards (privileges.py).
         needed = {dep for entry in entries for dep in self.entries.dependencies(entry) if dep.name in self._loaded}

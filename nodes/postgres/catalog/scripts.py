@@ -20,7 +20,7 @@ from txstore.protocol import temporary
 from txstore.protocol.quoting import quote_literal
 
 MATERIALIZED = "materialized view"  # the kind by which it is dropped
-PAUSE_DOMAINS_SQL = "CALL txstore_pause_domains(true)"  # see setup/45-keys.sql
+PAUSE_CODE_SQL = "CALL txstore_pause_code(true)"  # see setup/45-keys.sql
 UNSTUB_SQL = "CALL txstore_unstub_functions()"
 
 
@@ -106,9 +106,9 @@ def with_suspended_domains(script: str) -> str:
     return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
 
 
-def with_paused_domains(scripts: list[str]) -> list[str]:
-    """Encloses scripts so that no CHECK of a domain runs, even if an earlier one of them has created it."""
-    return [*[f"{PAUSE_DOMAINS_SQL}; {script}" for script in scripts], "CALL txstore_pause_domains(false)"]
+def with_paused_code(scripts: list[str]) -> list[str]:
+    """Encloses scripts so that the planner runs no code of users, even if an earlier one of them has created it."""
+    return [*[f"{PAUSE_CODE_SQL}; {script}" for script in scripts], "CALL txstore_pause_code(false)"]
 
 
 def with_stubs(script: str) -> str:

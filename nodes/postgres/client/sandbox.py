@@ -155,16 +155,6 @@ class Sandbox:
         )
 
 
-class FoldingSandbox(Sandbox):
-    """A sandbox that lets no code run, for testing whether the planner would call a user's function in a definition.
-
-    It would do that for our own queries of the table too, and so with our rights.
-    """
-
-    def _on_query(self, tree: str, stack: str) -> str:
-        return "a call of your function with only constants in an index or a generated column: write its result"
-
-
 def _refused_definition(utility: str, tree: str) -> str:
     """Returns what is forbidden in a statement that defines a routine, or "": an unsafe SET clause, or one of our
     names.

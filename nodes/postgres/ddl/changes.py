@@ -20,18 +20,19 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
-from nodes.grammar import syntax_of
+from nodes.grammar import syntax_of, tree_of
 from nodes.graphs import closure
 from nodes.postgres import loader
 from nodes.postgres.catalog import broken, public_schema
+from nodes.postgres.catalog.bodies import quoted_body
 from nodes.postgres.catalog.collations import check_locale
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
-from nodes.postgres.catalog.scripts import PAUSE_DOMAINS_SQL, UNSTUB_SQL, stub_sql
-from nodes.postgres.client.sandbox import FoldingSandbox, Sandbox
+from nodes.postgres.catalog.scripts import PAUSE_CODE_SQL, UNSTUB_SQL, stub_sql
 from nodes.postgres.ddl import grants, overloads
 from nodes.postgres.ddl.descriptions import describe_after, describe_before
 from nodes.postgres.ddl.key_triggers import read_switch, refuse_unsafe_switches
+from nodes.postgres.ddl.older_servers import nodes_in
 from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.ddl.time_input import with_time_input
 from nodes.postgres.ddl.way_back import NeedsOtherRole, with_logged_statements
@@ -51,7 +52,7 @@ from nodes.postgres.planning.creation import (
 )
 from nodes.postgres.session.context import enter, enter_sql, leave, set_role_sql
 from nodes.postgres.worker import process, with_database
-from nodes.sql import text
+from nodes.sql import routines, text
 from nodes.sql.access import check_schema_change
 from nodes.sql.catalog import Catalog
 from nodes.sql.conversion import CONVERT, plan_conversion
@@ -59,6 +60,7 @@ from nodes.sql.database_prefixes import without_database
 from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun, NeedsCallers, NeedsForeignKeys
+from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import (
     DdlPlan,
@@ -102,6 +104,7 @@ from txstore.protocol.requests import TimeSettings
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 _DEFINES_CODE = frozenset((*ROUTINES, "routine"))  # with these keywords, DDL may define a routine
+_CATALOGS = ("pg_catalog", "information_schema")
 _MAY_INLINE = re.compile(r"CREATE (TABLE|INDEX|UNIQUE INDEX) |ALTER TABLE .* ADD CONSTRAINT ", re.S)  # as printed
 
 # Objects from the id 16384 on are those of users. `_MEMBERS` names the objects that extensions have created.
@@ -339,14 +342,12 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             database.connection.run("CALL txstore_resume_constraints()")
         with reading_printed_texts():
             after = describe_after(database, objects, before)
-        database.connection.run(PAUSE_DOMAINS_SQL)  # the trials plan expressions with our own role
+        database.connection.run(PAUSE_CODE_SQL)  # the trials plan expressions with our own role
         old_names = {obj.name for obj in before.values()}
         refuse_other_sessions([obj for obj in after.values() if obj.name not in old_names], self.request.context)
         examined = frozenset([entry.name for entry in inlining])
-        if database.connection.is_watched and not is_restore:
-            _refuse_constant_calls(
-                database, [id for id, obj in after.items() if obj != before.get(id) or obj.name in examined]
-            )
+        if not is_restore:
+            _refuse_indexes_that_query(after, before)
         if keys := ",".join(
             [id for id, obj in after.items() if obj.kind == EntryKind.FOREIGN_KEY and obj != before.get(id)]
         ):
@@ -392,16 +393,17 @@ def _creation_in(sql: str) -> Creation:
     return read_creation(text.read(sql, ParameterStyle.NUMBERED))
 
 
-def _refuse_constant_calls(database: EmbeddedDatabase, ids: list[str]) -> None:
-    """Raises NotSupported if planning a query of one of these objects would call a user's function, because its
-    arguments are constants.
-    """
-    database.connection.sandbox = FoldingSandbox()
-    try:
-        with reading_printed_texts():
-            database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")
-    finally:
-        database.connection.sandbox = Sandbox()
+def _refuse_indexes_that_query(after: dict[str, PgObject], before: dict[str, PgObject]) -> None:
+    """Raises NotSupported for a new index whose function in SQL uses a table. The sandbox would refuse each row."""
+    for index in [obj for id, obj in after.items() if obj.kind == EntryKind.INDEX and id not in before]:
+        for function in filter(None, [after.get(str(id)) for id in index.depends_on]):
+            if function.kind == EntryKind.FUNCTION and "\n LANGUAGE sql\n" in routines.head_of(function.script):
+                nodes = list(nodes_in(tree_of(quoted_body(function.script) or function.script)))
+                queries = {node["ctename"] for key, node in nodes if key == "CommonTableExpr"}
+                relations = [node for _, node in nodes if "relname" in node and node["relname"] not in queries]
+                if any(node.get("schemaname") not in _CATALOGS and node["relname"][:3] != "pg_" for node in relations):
+                    feature = f"an index whose function {function.short_name} uses a table"
+                    raise NotSupported(f"{feature}: index a column that a trigger fills")
 
 
 def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
@@ -593,7 +595,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         init_sql = init_sequences_sql(self.request, affected)
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
         keys = loader.prepare_keys_sql(table_pass.indexes, self.request.times, skips_loaded=False)
-        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}; {keys}; {loader.GUARD_DOMAINS_SQL}")
+        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}; {keys}; {loader.GUARD_CODE_SQL}")
         existing_rules = self._existing_rules(database)
         if table_pass.names is None:
             script, data = loader.copy_in(table_pass.source, stored)
@@ -630,16 +632,14 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         name = name if len(tokenize(name)) > 1 else f"public.{name}"
         grant = f"GRANT INSERT ON {name} TO PUBLIC"  # its owner may have given that up
         names_objects = loader.named_in(database.entries, table_pass.source, stored)
-        path = [
-            schema for schema in database.context.search_path if schema == "public" or database.entries.schema(schema)
-        ]
-        if names_objects and path != ["public"] and "default" in identifiers_of(self.request):
-            feature = "a new default beside other changes, for rows that have a regclass or the like"
-            raise NotSupported(f"{feature}: set the search path to public, or use separate statements")
-        client = set_role_sql(database) if names_objects else enter_sql(database, self.request.times)
         added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
         filled = [row + added for row in stored]
-        return loader.copy_in(table, filled, name, table_pass.names, enter_sql=f"{grant}; {client}")
+        client = f"{grant}; {enter_sql(database, self.request.times)}"
+        if not names_objects:
+            return loader.copy_in(table, filled, name, table_pass.names, enter_sql=client)
+        return loader.copy_by_scratch_table(
+            table, filled, name, table_pass.names or {}, set_role_sql(database), enter_sql=client
+        )
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
         """Returns the ids of the rules (loader.py) that need no new check, as the text of an array. A domain that the

@@ -697,8 +697,8 @@ class Evaluation:
         building.
         """
         staged = self._database.staged_indexes_sql(stored.table for stored in self._written)
-        guard = loader.guard_domains_sql(self._database, [stored.table for stored in self._plan.tables])
-        return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {guard}; {staged}"
+        guard = loader.guard_code_sql(self._database, [stored.table for stored in self._plan.tables])
+        return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}; {guard}"
 
     def _resume_sql(self, skipped: str = "'{}'") -> str:
         plan = self._plan

@@ -112,7 +112,8 @@ def _compute(
     database.refuse_broken([table])
     loaded = {at: names[at] for at in names if table.columns[at].is_stored or not table.columns[at].is_generated}
     copy, data = loader.copy_in(table, rows, names=loaded)
-    script = ["BEGIN", loader.suspend_rules_sql([table]), copy, loader.select_all_sql(table, index_defs)]
+    begin = f"BEGIN; {loader.GUARD_CODE_SQL}"
+    script = [begin, loader.suspend_rules_sql([table]), copy, loader.select_all_sql(table, index_defs)]
     try:
         (result,) = database.connection.run("; ".join(script), [data])
     finally:

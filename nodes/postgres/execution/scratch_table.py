@@ -79,7 +79,8 @@ class ScratchTable:
         clock = loader.set_clock_sql(self._gathered.values[-1], "")
         self._ctids = set()
         try:
-            database.connection.run(f"BEGIN; {clock}; {loader.suspend_rules_sql([self.table])}")
+            guard = loader.guard_code_sql(database, [self.table])
+            database.connection.run(f"BEGIN; {clock}; {guard}; {loader.suspend_rules_sql([self.table])}")
             yield
         finally:
             database.vacuum.count_dead_entries(len(self.table.columns))

@@ -39,7 +39,7 @@ class EmbeddedExpressions:
         keys = ", ".join([key.tokens.indexed for key in detail.keys if key.tokens is not None])
         query = f"SELECT {keys} FROM {table.sql_name} WHERE {detail.condition or 'true'}"
         try:
-            scan = self._plan_of(query, loader.guard_domains_sql(self._database, [table]))["planTree"]
+            scan = self._plan_of(query, loader.guard_code_sql(self._database, [table]))["planTree"]
         except BadRequest:
             return None
         if scan[""] != "SEQSCAN":

@@ -224,7 +224,8 @@ class CodeRun(Evaluation):
         if self._resumed is not None:
             return kept_rows.RESUME_SQL
         keys = loader.prepare_keys_sql(self._indexes, self._plan.times, skips_loaded=True)
-        guard = loader.GUARD_DOMAINS_SQL if self._reach.may_run_ddl else ""  # the code may create any index
+        # The marked tables are read even after the code has given them new indexes.
+        guard = loader.GUARD_CODE_SQL if self._reach.may_run_ddl and self._work.marked_tables else ""
         return "; ".join([super()._begin_sql(), guard, *self._added_checks, keys])
 
     @property

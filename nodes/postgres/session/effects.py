@@ -49,6 +49,7 @@ _SETTINGS = re.compile(
     r"(?!txstore\.)[\w$]+(\.[\w$]+)+|\w+_timeout|default_transaction_\w+|application_name|client_min_messages"
     f"|synchronous_commit|{'|'.join([*_SHAPE_PLANS, *tuning.SETTINGS])}"
 )
+_ONLY_RESET = ("client_encoding", "escape_string_warning", "extra_float_digits", "scram_iterations")
 _KEY = re.compile(r"[-,0-9]{0,25}")  # of an advisory lock
 _SECONDS = re.compile(r"[0-9]{1,10}\.[0-9]{6}")
 _RESET = re.compile(r"[0-9]{1,10},-?[0-9]{1,19}")
@@ -240,6 +241,8 @@ def _is_valid(effect: Effect) -> bool:
     if effect.kind == EffectKind.LISTEN:
         return "\0" not in effect.name and (effect.value is None or 0 < len(effect.name.encode()) <= NAME_BYTES)
     if effect.kind in (EffectKind.SET, EffectKind.SET_LOCAL):
+        if effect.name in _ONLY_RESET:
+            return effect.value is None
         return _SETTINGS.fullmatch(effect.name) is not None and "\0" not in (effect.value or "")
     return (
         effect.kind in (EffectKind.LOCK, EffectKind.XACT_LOCK, EffectKind.UNLOCK, *_STOPS)

@@ -53,16 +53,16 @@ END $$;
 -- Switches the transaction to a role. Where code may run, it first returns to the login until the rollback, and that is a
 -- member of the role only meanwhile. So PostgreSQL refuses each SET ROLE or SET SESSION AUTHORIZATION of users' code, and
 -- RESET leaves that code without privileges.
--- With txstore.guards_domains, the CHECKs of domains are paused whenever the role is our own (loader.py).
+-- With txstore.guards_code, users' code is paused whenever the role is our own (loader.py).
 CREATE PROCEDURE pg_catalog.txstore_become(role regrole) LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
-DECLARE guards_domains bool := txstore_real_current_setting('txstore.guards_domains', true) = 'on'; BEGIN
-    IF guards_domains AND CURRENT_USER = 'txstore' THEN CALL txstore_pause_domains(false); END IF;
+DECLARE guards_code bool := txstore_real_current_setting('txstore.guards_code', true) = 'on'; BEGIN
+    IF guards_code AND CURRENT_USER = 'txstore' THEN CALL txstore_pause_code(false); END IF;
     IF SESSION_USER = 'txstore' AND role <> 'txstore'::regrole THEN SET LOCAL SESSION AUTHORIZATION DEFAULT; END IF;
     IF SESSION_USER <> 'txstore' THEN CALL txstore_lend_role(role); END IF;
     EXECUTE format('SET LOCAL ROLE %s; SET LOCAL txstore.acts_as_owner = off', role);
     IF SESSION_USER <> 'txstore' THEN CALL txstore_lend_role(NULL); END IF;
-    IF guards_domains AND CURRENT_USER = 'txstore' THEN CALL txstore_pause_domains(true); END IF;
+    IF guards_code AND CURRENT_USER = 'txstore' THEN CALL txstore_pause_code(true); END IF;
 END $$;
 
 -- Switches to the client's role. It takes ids, because another worker may have renamed the roles meanwhile.

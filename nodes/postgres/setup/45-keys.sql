@@ -40,13 +40,20 @@ CREATE PROCEDURE pg_catalog.txstore_forget_inlined() SECURITY DEFINER LANGUAGE p
     UPDATE pg_constraint SET conenforced = conenforced WHERE contypid >= 16384 AND conbin::text ~ ':funcid \d{5}';
 END $$;
 
--- Pauses the CHECKs of all domains, or ends that, whether or not they are suspended too. The planner runs parts of a CHECK
--- whenever it meets the domain, as in an index or in a body that it inlines. An index keeps its planned expressions.
-CREATE PROCEDURE pg_catalog.txstore_pause_domains(pauses bool) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+-- Keeps the planner from running users' code, or ends that. It would call immutable functions with constants, and run parts
+-- of the CHECK of any domain that it meets, as in an index or in a body that it inlines. So these functions and CHECKs get
+-- unknown kinds, whether or not they are suspended too. An index keeps its planned expressions, and must forget them.
+CREATE PROCEDURE pg_catalog.txstore_pause_code(pauses bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off
+    SET enable_indexscan = on AS $$ DECLARE has_changed bool; BEGIN
     UPDATE pg_constraint SET contype = CASE WHEN pauses THEN '~' WHEN conenforced THEN 'c' ELSE '-' END
         WHERE contypid >= 16384 AND CASE WHEN pauses THEN contype IN ('c', '-') ELSE contype = '~' END;
-    IF FOUND THEN
+    has_changed := FOUND;
+    UPDATE pg_proc SET provolatile = CASE WHEN pauses THEN 'I' ELSE 'i' END
+        WHERE oid >= 16384 AND provolatile::text = CASE WHEN pauses THEN 'i' ELSE 'I' END
+            AND prolang IN (SELECT oid FROM pg_language WHERE lanname IN ('sql', 'plpgsql'))
+            AND oid NOT IN (SELECT id FROM txstore_members);
+    IF has_changed OR FOUND THEN
         UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT indexrelid FROM pg_index WHERE concat(indexprs, indpred) <> '');
     END IF;
 END $$;

@@ -78,6 +78,8 @@ DECLARE wanted text := coalesce(value, txstore_reset_value(name)); shown text :=
     ELSIF name IN ('bytea_output', 'default_table_access_method', 'default_tablespace', 'standard_conforming_strings', 'xmloption')
         AND wanted ILIKE txstore_real_current_setting(name) THEN
         RETURN txstore_real_current_setting(name);  -- these have only one value in the store, so nothing changes
+    ELSIF value IS NULL AND name IN ('client_encoding', 'escape_string_warning', 'extra_float_digits', 'scram_iterations') THEN
+        PERFORM txstore_fact('pid', 'RESET of ' || name);  -- only the session acts on these
     ELSIF txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND (txstore_is_tuning(name) OR name ~ ('^(timezone'
         '|(date|interval)style|search_path|application_name|client_min_messages|synchronous_commit'
         '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$')) THEN

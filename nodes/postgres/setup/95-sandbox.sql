@@ -10,40 +10,9 @@ END $$;
 -- No code runs in the table cache, which has the rows of all users, and whose sessions see each other.
 CREATE PROCEDURE pg_catalog.txstore_disable_routine(id regprocedure) SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS $$
-    UPDATE pg_proc SET prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql'), prosqlbody = NULL,
+    UPDATE pg_proc SET prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql'), prosqlbody = NULL, provolatile = 'v',
         prosrc = 'BEGIN RAISE feature_not_supported USING MESSAGE = ''a function of a user in the table cache''; END'
     WHERE oid = id AND prokind <> 'a' $$;
-
--- Simplifies the expressions of these indexes, and the generated columns of these tables, as our own queries will. The
--- caller watches whether code runs. A body that cannot be inlined is no obstacle, because it fails only those queries.
-CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql AS $$
-DECLARE target regclass; item text; BEGIN
-    FOR target, item IN SELECT relation, expression FROM (
-            SELECT indrelid, pg_get_indexdef(indexrelid, n, false), indexprs FROM pg_index, generate_series(1, indnkeyatts) AS n
-                WHERE indexrelid = ANY(ids) AND indkey[n - 1] = 0
-            UNION ALL SELECT indrelid, pg_get_expr(indpred, indrelid), indpred FROM pg_index WHERE indexrelid = ANY(ids)
-            UNION ALL SELECT adrelid, pg_get_expr(adbin, adrelid), adbin FROM pg_attrdef
-                JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = ANY(ids) AND attgenerated <> ''
-        ) AS items (relation, expression, tree) WHERE tree::text ~ ':funcid \d{5}'
-    LOOP
-        BEGIN  -- a user's function may run here, so this block has a role without privileges, and is undone
-            CALL txstore_reset_privileges();
-            PERFORM txstore_suspend_domains();
-            EXECUTE format($f$CREATE SCHEMA txstore_folding;
-                CREATE VIEW txstore_folding.item AS SELECT pg_catalog.num_nulls(%s) FROM %s;
-                GRANT USAGE ON SCHEMA txstore_folding TO txstore_login; GRANT SELECT ON txstore_folding.item TO txstore_login$f$,
-                item, target);
-            CALL txstore_become('txstore_login');
-            DISCARD PLANS;
-            BEGIN
-                EXECUTE 'EXPLAIN TABLE txstore_folding.item';
-            EXCEPTION WHEN feature_not_supported OR insufficient_privilege OR insufficient_resources OR program_limit_exceeded THEN RAISE;
-                WHEN OTHERS THEN
-            END;
-            RAISE no_data_found;
-        EXCEPTION WHEN no_data_found THEN END;
-    END LOOP;
-END $$;
 
 CREATE FUNCTION pg_catalog.txstore_refuse_code(allows_blocks bool) RETURNS void STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ DECLARE stack text COLLATE "C"; BEGIN

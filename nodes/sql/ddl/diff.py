@@ -128,7 +128,7 @@ class SchemaDiff:
 
     def _require_callers(self, examined: frozenset[str]) -> None:
         """Raises NeedsCallers unless the dry run has `examined` each index and table whose definition may inline a
-        changed object, and so may get a call with only constants (nodes/postgres/ddl/changes.py).
+        changed object, and so needs a new trial (nodes/postgres/ddl/reloading.py).
         """
         missing = []
         for caller, changed in self._inlined_changes():

@@ -220,12 +220,13 @@ def test_explain_analyze_needs_the_privileges_of_its_write_and_shows_no_other_ta
 @pytest.mark.parametrize(
     "key",
     [
-        pytest.param("n + cardinality(listed(n))", id="constant in a body"),
-        pytest.param("n::folded", id="call with constants"),
+        long("n + cardinality(listed(n))"),
+        long("n::folded"),
+        "n + spy(1)",
     ],
 )
-def test_the_check_of_a_domain_in_an_index_never_runs_with_other_rights(sessions, key):
-    """The planner runs such a CHECK, or a part of it, whenever it reads the index."""
+def test_the_code_in_an_index_never_runs_with_other_rights(sessions, key):
+    """Whenever the planner reads an index, it makes its calls with constants, also those in the CHECK of a domain."""
     is_ordinary = "NOT pg_has_role('pg_maintain', 'USAGE')"
     body = f"BEGIN ASSERT {is_ordinary}; RETURN 100; END"
     lines = (
@@ -255,3 +256,25 @@ def test_the_check_of_a_domain_in_an_index_never_runs_with_other_rights(sessions
     )
     found = [line + diff for line in lines if (diff := mismatch(sessions, line))]
     assert not found, "\n".join(found)
+
+
+def test_a_new_default_has_the_search_path_but_the_stored_names_of_objects_do_not(sessions):
+    for line in (
+        "RESET ROLE; CREATE SCHEMA mine AUTHORIZATION script_runner; SET ROLE script_runner",
+        "SET search_path = mine, pg_catalog",
+        """CREATE TABLE naming (type regtype, n int GENERATED ALWAYS AS IDENTITY,
+            twice int GENERATED ALWAYS AS (2 * n) STORED); INSERT INTO naming VALUES ('circle')""",
+        "CREATE TYPE circle AS ENUM ()",
+        "ALTER TABLE naming ADD id serial, ADD place text DEFAULT current_schema() CHECK (place = 'other') -- fails",
+        "ALTER TABLE naming ADD id serial, ADD place text DEFAULT current_schema()",
+        "SELECT type::oid, n, twice, id, place FROM naming",
+        "RESET ROLE; DROP SCHEMA mine CASCADE",
+    ):
+        assert not mismatch(sessions, line), line
+
+
+def test_code_cannot_alter_a_table_whose_deferred_check_fails_so_far(sessions):
+    sessions.run("CREATE TABLE parent (id int PRIMARY KEY)")
+    sessions.run("CREATE TABLE child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
+    steps = "INSERT INTO child VALUES (1); ALTER TABLE child ADD n int; INSERT INTO parent VALUES (1)"
+    assert [client.query(f"DO $$ BEGIN {steps}; END $$").error for client in sessions] == ["55006"] * 2

@@ -439,9 +439,6 @@ def test_a_new_default_has_the_search_path_also_beside_a_new_sequence(mallory):
     mallory.execute("SET search_path = mine; CREATE TABLE grown AS SELECT 1 AS n")
     mallory.execute("ALTER TABLE grown ADD id serial, ADD place text DEFAULT current_schema()")
     assert mallory.execute("TABLE grown").fetchall() == [(1, 1, "mine")]
-    mallory.execute("CREATE TABLE naming AS SELECT 'circle'::regtype AS type; CREATE SEQUENCE circle")
-    with pytest.raises(psycopg.NotSupportedError, match="set the search path to public"):
-        mallory.execute("ALTER TABLE naming ADD id serial, ADD place text DEFAULT current_schema()")
 
 
 def test_the_login_runs_no_check_of_a_constant_that_has_a_domain(mallory):

@@ -16,10 +16,9 @@ SELECT provolatile, prosrc, probin FROM pg_proc WHERE proname = 'key_of'
 ALTER TABLE items RENAME owner TO holder
 ALTER TABLE owners ADD note text
 DROP INDEX some_keys
--- What the body finds next must not be a call that the planner makes.
+-- What the body finds next may be a call that the planner makes.
 CREATE FUNCTION one() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 1; END'
-CREATE FUNCTION halved(n int) RETURNS int IMMUTABLE RETURN n / 2 + one() -- refused
-CREATE FUNCTION halved(n int) RETURNS int IMMUTABLE RETURN n / 2
+CREATE FUNCTION halved(n int) RETURNS int IMMUTABLE RETURN n / 2 + one() - 1
 INSERT INTO items VALUES (3, 11, 1) -- fails
 INSERT INTO items VALUES (3, 21, 1) ON CONFLICT (key_of(n)) DO UPDATE SET holder = 3
 INSERT INTO owners VALUES (4, 40)
@@ -69,15 +68,18 @@ CREATE TABLE points (y int)
 DISCARD PLANS -- only PostgreSQL
 INSERT INTO shapes VALUES (3, '{"y": 7}')
 TABLE shapes
--- A change of a table must not reveal such a call either.
+-- A change of a table may reveal such a call too.
 CREATE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1.y'
 CREATE INDEX ON points (field(points))
 CREATE OR REPLACE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT $1.z + public.one()'
-ALTER TABLE points ADD z int -- refused
+ALTER TABLE points ADD z int
+INSERT INTO points VALUES (1, 2)
 CREATE OR REPLACE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT (NULL::public.later).z + public.one()'
-CREATE TABLE later (z int) -- refused
+CREATE TABLE later (z int)
+INSERT INTO points VALUES (3, 4)
 CREATE DOMAIN picky AS int CHECK (VALUE > 1)
-CREATE OR REPLACE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT cardinality('{1}'::public.picky[]) + public.one()$$ -- refused
+CREATE OR REPLACE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT cardinality('{1}'::public.picky[]) + public.one()$$
+INSERT INTO points VALUES (5, 6) -- fails
 DROP TABLE points
 -- Loading an index leaves no stub in the CHECK of a domain.
 CREATE FUNCTION tenfold(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT n * 10'

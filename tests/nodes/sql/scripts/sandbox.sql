@@ -33,11 +33,18 @@ CREATE FUNCTION counted(INT) RETURNS BIGINT IMMUTABLE LANGUAGE plpgsql AS $$ BEG
 SELECT counted(1)
 SELECT counted(1)
 CREATE INDEX ON t (counted(id)) -- refused
+CREATE TABLE unfilled (id INT)
+CREATE FUNCTION looked_up(n INT) RETURNS INT IMMUTABLE LANGUAGE sql AS 'SELECT max(id) FROM public.t WHERE id < n'
+CREATE UNIQUE INDEX ON unfilled (looked_up(id)) -- refused
+CREATE OR REPLACE FUNCTION looked_up(n INT) RETURNS INT IMMUTABLE RETURN (SELECT max(id) FROM public.t WHERE id < n)
+CREATE UNIQUE INDEX ON unfilled (looked_up(id)) -- refused
+CREATE OR REPLACE FUNCTION looked_up(n INT) RETURNS INT IMMUTABLE RETURN (WITH t AS (SELECT n AS id) SELECT id FROM t)
+CREATE UNIQUE INDEX ON unfilled (looked_up(id))
 -- Loading a definition runs no code.
 CREATE FUNCTION same(INT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 + 0; END'
 CREATE INDEX ON t (same(id), (id + 1)) WHERE same(id) > 0
-CREATE INDEX ON t (id) WHERE id > same(1) -- refused
-CREATE TABLE u (a INT, b INT GENERATED ALWAYS AS (a + same(1)) STORED) -- refused
+CREATE INDEX ON t (id) WHERE id > same(1)
+CREATE TABLE u (a INT, b INT GENERATED ALWAYS AS (a + same(1)) STORED)
 DO $$ BEGIN RAISE INFO SQLSTATE 'TX001' USING MESSAGE = '[0, ["wait", "1", "shared"]]'; END $$
 SELECT count(*) FROM pg_event_trigger
 -- A handler cannot hide that the store lacks something.

@@ -37,3 +37,6 @@ SELECT current_setting('app.given'), current_setting('lock_timeout')
 SET search_path = pg_catalog
 DO $$ BEGIN RESET ALL; PERFORM FROM notes; END $$
 SELECT current_setting('app.given'), current_setting('lock_timeout'), count(*) FROM notes
+SET extra_float_digits = 3; SET client_encoding = 'UTF8'
+DO $$ BEGIN RESET ALL; END $$
+SHOW extra_float_digits
