@@ -47,6 +47,7 @@ import msgspec
 from nodes.core.limits import STATEMENT_TIMEOUT
 from nodes.core.work import CorruptionDetected, Evaluate, ReadRows, WorkCallback
 from nodes.fairness import HEAVY_S, INTERACTIVE_S, WorkerUsage
+from nodes.postgres.routines.code import EvaluateCode
 from nodes.storage.sqlite.split import CopySlots
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.kept_plans import SentPlans
@@ -132,6 +133,12 @@ class PendingTask:
         self.is_slow = False
         self.is_done = False
 
+    @property
+    def statement(self) -> bytes:
+        """Returns the seed of its statement if the task is a run of code, or else no bytes."""
+        work = self.task.work
+        return work.task.work.seed if isinstance(work, EvaluateCode) else b""
+
     def end(self, value: Any, error: StoreError | None) -> None:
         """Calls the callback, unless the task has already ended or was cancelled."""
         if not self.is_done:
@@ -172,6 +179,7 @@ class Worker(asyncio.Protocol):
         self.since = 0.0  # when it became idle or busy, on the loop's clock
         self.slept_s = 0.0  # during the current task
         self.due = inf  # the time at which it is polled if it is busy, and stopped if it is idle
+        self.statement = b""  # the seed of the statement whose rows it may keep (postgres/catalog/kept_rows.py)
         self._pool = pool
         self._plans = SentPlans()
         self._processes: list[ProcessHandle] = []  # its own process, and then the backend that it uses, if any
@@ -264,6 +272,7 @@ class Worker(asyncio.Protocol):
         """Sends the worker a task, and starts to count its time."""
         self.cpu_s()  # skips the time in which PostgreSQL has cleaned up after the last task
         self.pending = pending
+        self.statement = pending.statement
         pending.worker = self
         self.slept_s = self._cpu_s = self._maintenance_s = 0.0
         self.apply_priority()
@@ -439,13 +448,19 @@ class WorkerPool:
         return queue.is_long or (self._usage.is_heavy(queue.flow) and not queue.flow.must_keep_up)
 
     def _idle_for(self, queue: QueueKey) -> Worker | None:
-        """Returns an idle worker of the right priority, or None. It prefers the one that has worked last."""
+        """Returns an idle worker of the right priority, or None. It prefers the one that has made the last run of
+        the task's statement, and then the one that has worked last.
+        """
         is_background = self._needs_background(queue)
         if self._reserved in self._idle and self._may_use_reserved(queue.flow) and not is_background:
             return self._reserved
         candidates = [worker for worker in reversed(self._spare()) if worker.is_background == is_background]
         if self._is_exempt(queue.flow):
             candidates = [worker for worker in candidates if worker.priority is not Priority.DEMOTED]
+        statement = self._waiting[queue][0].statement
+        for worker in candidates:
+            if statement and worker.statement == statement:
+                return worker
         # Scans prefer a worker without a backend, and leave the connected ones to the other tasks, which prefer those.
         return min(candidates, key=lambda worker: worker.is_connected == queue.flow.is_for_scans, default=None)
 

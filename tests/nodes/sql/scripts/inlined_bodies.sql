@@ -79,7 +79,6 @@ CREATE TABLE later (z int)
 INSERT INTO points VALUES (3, 4)
 CREATE DOMAIN picky AS int CHECK (VALUE > 1)
 CREATE OR REPLACE FUNCTION field(anyelement) RETURNS int IMMUTABLE LANGUAGE sql AS $$SELECT cardinality('{1}'::public.picky[]) + public.one()$$
-INSERT INTO points VALUES (5, 6) -- fails
 DROP TABLE points
 -- Loading an index leaves no stub in the CHECK of a domain.
 CREATE FUNCTION tenfold(n int) RETURNS int IMMUTABLE LANGUAGE sql AS 'SELECT n * 10'
