@@ -97,7 +97,13 @@ class CodeRunner:
     (replay.py).
     """
 
-    def __init__(self, execution: Execution, events: list[TriggerEvent], failures: list[ReplayFailure]) -> None:
+    def __init__(
+        self,
+        execution: Execution,
+        events: list[TriggerEvent],
+        failures: list[ReplayFailure],
+        searches_by_key: bool = False,
+    ) -> None:
         execution.allow_files()
         self._execution = execution
         self._gateway = execution.gateway
@@ -134,7 +140,7 @@ class CodeRunner:
         self._may_catch_lock_errors = False
         self._scan_count = 0  # of all runs, without a scan for its own rows that was read before them
         self._has_all_own_rows = False  # each key that it names has a row
-        self._searches_by_key = writer is not None and writer.session.probes
+        self._searches_by_key = searches_by_key  # see `isolation.search_by_key`
         self._clock_readings = list(self._gathered.random_seed.clock_readings)  # the next run gets these times again
         self._preview: _Preview | None = None  # if some of the rows are only previewed
         self._unlocked_reads: ShardReads | None = None  # serves the reads while they are previewed

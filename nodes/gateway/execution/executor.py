@@ -388,8 +388,7 @@ class Searcher:
             case Search.WITHOUT_LOCKS:
                 return self._without_locks(bound_statements)
             case Search.BY_KEY:
-                work = partial(self._under_locks, bound_statements)
-                return isolation.search_by_key(self.access, first, work, self._deadline)
+                return self._by_key(bound_statements)
             case Search.IN_SNAPSHOT:
                 # Code that runs again in a new snapshot takes the values that it has already drawn under its locks.
                 if first.outcome.drawn and first.gathered is not None and len(bound_statements) == 1:
@@ -410,6 +409,14 @@ class Searcher:
             return await Executor(self._gateway, access, self._user, self._deadline).run(queries)
         finally:
             locking.snapshot = None
+
+    async def _by_key(self, bound_statements: list[BoundStatement]) -> Results:
+        work = partial(self._under_locks, bound_statements)
+        self.executor.searches_by_key = True
+        try:
+            return await isolation.search_by_key(self.access, bound_statements[0], work, self._deadline)
+        finally:
+            self.executor.searches_by_key = False
 
     def _under_locks(self, bound_statements: list[BoundStatement]) -> Awaitable[Results]:
         """Runs the statements so that they lock all that they search. If one fails, all their steps are undone."""
@@ -450,6 +457,7 @@ class Executor:
         self.running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False  # whether code may change the schema
         self.may_use_postgres = True  # otherwise a gathered statement must restart if its inline plan fails
+        self.searches_by_key = False
         self.recorded: Recording | None = None  # the steps to take if it has done so (replay.py)
         self.replay_failures: list[ReplayFailure] = []  # of the statement's earlier replays
         self._gateway = gateway
@@ -557,7 +565,7 @@ class Executor:
         if not gathered.plan.runs_code:
             evaluate = _MAINTENANCE.get(bound.kind) or partial(_evaluate_gathered, self.may_use_postgres)
             return await execution.complete(evaluate)
-        code = CodeRunner(execution, [], self.replay_failures)
+        code = CodeRunner(execution, [], self.replay_failures, self.searches_by_key)
         result = await code.run()
         if code.replay is not None and not self.may_replay:
             self._gateway.spool.delete(code.replay.directory)
