@@ -7,6 +7,7 @@ Exits with 1 if a client gets an error, or if a rate falls below LEVEL of that w
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import resource
 import subprocess
@@ -41,6 +42,7 @@ WORKLOADS = {
     "trigger": "BEGIN;\nINSERT INTO events VALUES (gen_random_uuid());\nCOMMIT;",
     "scan": "SELECT count(DISTINCT md5(id::text)) FROM accounts WHERE id % 10 = :id % 10;",
 }
+_LOGINS = re.compile(r"initial connection time = ([\d.]+) ms")
 _RESULT = re.compile(
     r"failed transactions: (?P<failed>\d+).*average = (?P<latency>[\d.]+).*tps = (?P<rate>[\d.]+)", re.S
 )
@@ -57,12 +59,17 @@ class Measurement(NamedTuple):
 
 def measure(up: LauncherProcess, dsn: str, script: Path, clients: int, seconds: int) -> Measurement:
     """Runs a script of pgbench, and meanwhile samples the memory of the nodes and their workers."""
-    options = ["--no-vacuum", f"--file={script}", f"--client={clients}", "--jobs=2", f"--time={seconds}"]
+    command = [BINARIES / "pgbench", "--no-vacuum", f"--file={script}", f"--client={clients}", "--jobs=2"]
+    # This makes the plans. It also times the log-ins, which pgbench would count against the duration.
+    first = subprocess.run([*command, "--transactions=1", dsn], capture_output=True, text=True)
+    if first.returncode or (logins := _LOGINS.search(first.stdout)) is None:
+        return Measurement(0.0, 0.0, 0.0, first.stderr[:300])
+    command.append(f"--time={seconds + math.ceil(float(logins[1]) / 1000)}")
     report = script.with_suffix(".out")
     nodes = [tree[0] for name, tree in up.processes().items() if re.fullmatch(r"n\d+", name)]
     peak_mb = 0.0
     with report.open("w") as file:
-        pgbench = subprocess.Popen([BINARIES / "pgbench", *options, dsn], stdout=file, stderr=file)
+        pgbench = subprocess.Popen([*command, dsn], stdout=file, stderr=file)
         while pgbench.poll() is None:
             time.sleep(1)
             peak_mb = max(peak_mb, sum(map(processes.tree_pss_mb, nodes)))
@@ -75,7 +82,6 @@ def measure(up: LauncherProcess, dsn: str, script: Path, clients: int, seconds: 
 
 def compare(up: LauncherProcess, dsn: str, script: Path, counts: list[int], seconds: int) -> bool:
     """Prints a line for each number of clients, and returns whether the goodput has stayed level without errors."""
-    measure(up, dsn, script, counts[0], 1)  # makes the plans
     found = []
     for clients in counts:
         found.append(last := measure(up, dsn, script, clients, seconds))

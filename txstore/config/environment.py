@@ -264,8 +264,8 @@ class WebLimits:
 
     threads: int = 64  # threads for the API requests of all users; half are reserved for users who have none running
     threads_per_user: int = 16  # the most threads that one user gets
-    queue_per_user: int = 128  # requests of one user that may wait for a thread
-    queue_s: int = 5  # how long a request may wait for a thread
+    queue_per_user: int = 1000  # requests of one user that may wait for a thread
+    queue_s: int = 15  # how long a request may wait for a thread
     request_s: int = 75  # the time from a request's last byte to its response, after which it is cancelled
     read_s: int = 5  # the time to send a request or to read a response, which is extended at 64 KiB a second
     idle_s: int = 60  # how long a user's idle connection stays open
