@@ -112,7 +112,7 @@ class _WorkerState:
             # After a change of the catalog, another worker may have dropped types that this session still knows.
             if self.connected(detail).revision not in (None, catalog.revision):
                 self.disconnect()
-            self.connected(detail).read_loaded()
+            self.connected(detail).notice_loaded()
             yield self.database_for(evaluator, 0, NO_LAYER, context)
         finally:
             self.database_name = ""

@@ -1,4 +1,4 @@
-"""Tests which reads make a node copy a table."""
+"""Tests which reads make a node copy a table, and what a read of the copy costs."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.postgres.client.connection import PostgresConnection
 from tests.sim.env.timeline import SECOND
 from tests.sim.inspection import cached_tables
 from tests.sim.lockstep import Client, lockstep
@@ -48,3 +49,19 @@ def test_a_text_leaves_the_copies_once_its_reads_are_small_again() -> None:
         with patch.object(cache, "read", wraps=cache.read) as read:
             assert [client.rows(COUNT, [7]) for _ in range(12)] == [[[1]]] * 12
         assert read.call_count == 8
+
+
+def test_a_repeated_read_of_a_copy_runs_only_prepared_statements_until_its_table_changes() -> None:
+    ids = list(range(1, 101))
+    with lockstep(*TABLE, table_cache_rows=100) as cluster:
+        client = Client(cluster, 1)
+        for _ in range(5):
+            client.rows(COUNT, ids)
+            cluster.run(SECOND)
+        for deleted in range(1, 4):
+            with patch.object(PostgresConnection, "run", autospec=True, side_effect=PostgresConnection.run) as run:
+                assert [client.rows(COUNT, ids) for _ in range(3)] == [[[101 - deleted]]] * 3
+            assert run.call_args_list == []
+            client.rows("DELETE FROM t WHERE id = $1", deleted)
+            assert client.rows(COUNT, ids) == [[100 - deleted]]
+        assert cached_tables(client.driver) == 1

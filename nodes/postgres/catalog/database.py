@@ -46,7 +46,8 @@ from nodes.postgres.catalog.scripts import (
 )
 from nodes.postgres.catalog.vacuum import Vacuum
 from nodes.postgres.catalog.version_checks import VersionChecks
-from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection
+from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection, texts
+from nodes.postgres.client.prepared import Command
 from nodes.postgres.client.temp_files import CACHE_DATABASE
 from nodes.sql import routines
 from nodes.sql.catalog import Catalog
@@ -146,7 +147,7 @@ class EmbeddedDatabase:
         self.version_checks = VersionChecks(connection)
         self.objects = ObjectIndex(connection, lambda: self.entries)
         self.names = NameResolver(connection, self.entry_of)
-        self.read_loaded()
+        self._read_loaded()
         self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see ddl/descriptions.py
         self.vacuum = Vacuum(connection, maintenance, [loaded.sql_name for loaded in self._loaded.values()])
         # `database` is "" for a worker's ordinary database. Its last worker may have been killed while it was writing,
@@ -177,8 +178,14 @@ class EmbeddedDatabase:
 
     # -- following the catalog
 
-    def read_loaded(self) -> None:
-        """Reads which entries the database holds, including those that other workers have loaded."""
+    def notice_loaded(self) -> None:
+        """Learns which entries other workers have loaded into a shared database. Their number tells whether there are
+        any, because nobody drops an entry while the catalog stays the same."""
+        ((count,),) = texts(self.connection.fetch([Command("SELECT count(*) FROM txstore_loaded")])[0])
+        if self.revision is None or int(count) != len(self._loaded):
+            self._read_loaded()
+
+    def _read_loaded(self) -> None:
         rows = self.connection.rows("TABLE txstore_loaded")
         self._loaded = {name: LoadedEntry(*json.loads(loaded)) for name, loaded in rows}
         self.objects.unlisted = set(self._loaded)
