@@ -117,6 +117,18 @@ class SpillInfo:
         self.rows: dict[int, tuple[int, int]] = {}
 
 
+class LockFile(Protocol):
+    """A temporary file with locks of one transaction (spilled_locks.py). Its methods may raise StoreBlocked."""
+
+    def add(self, locks: Sequence[tuple[int, bytes, int, int, int]]) -> None:
+        """Stores (table, key, batch, statement, mode) for each lock."""
+
+    def find(self, table: int, key: bytes) -> list[tuple[int, ...]]:
+        """Returns (batch, statement, mode) for each lock on this key."""
+
+    def close(self) -> None: ...
+
+
 class StoreSnapshot(Protocol):
     """Gives access to the bytes of a consistent copy of a store. Later commits do not change them."""
 
@@ -435,6 +447,9 @@ class Engine(Store, Evaluator, Protocol):
         """Returns the keys under these prefixes that have discarded versions, or None if a prefix has too many rows to
         search them.
         """
+
+    def new_lock_file(self) -> LockFile:
+        """Returns an empty file for locks, which is no part of the replicated state."""
 
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
         """Shows the transaction's spills to all snapshots from `commit_ts` on."""

@@ -14,6 +14,8 @@ A lock lasts until its transaction ends, with two exceptions. `roll_back` gives 
 *checkpoint*, which each statement sets. And a *brief* lock ends with its statement (`release_brief`), unless that has
 also requested it as a lasting one.
 
+A large transaction *spills* its locks on rows and prefixes to a file, where they count as before (spilled_locks.py).
+
 *Invariant*: no two transactions hold conflicting modes on a node.
 *Left out*: aborting a younger holder (a *wound*, txn/participant/execution.py), and finding cycles (txn/deadlocks.py).
 See docs/architecture/transactions.md#locks.
@@ -25,10 +27,14 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
+from nodes.core.engine import LockFile
+from nodes.core.spilled_locks import SpilledLocks
 from nodes.sql.locks import LockMode
+from nodes.sql.schema import CATALOG_TABLE
 
 Resource = tuple[int, bytes]  # a node of the tree: (table id, encoded key or key prefix)
 
+MAX_LOCKS = 4_096  # a transaction that has more locks on rows and prefixes spills them before its next step
 HIGHEST_PRIORITY = bytes(8)  # nobody wounds a transaction of this priority
 
 # Callers append the transaction's id to its priority. A retry has another id, so only these first bytes identify it.
@@ -47,10 +53,11 @@ class Mode(IntEnum):
     NX = 6
 
 
+_BY_NUMBER = tuple(Mode)
 MODES = {LockMode(mode.name): mode for mode in Mode}
 
 
-# COARSE[mode] is the mode that a prefix or the table needs in order to stand for a lock below it (lock escalation).
+# COARSE[mode] is the mode that a prefix or the table needs in order to stand for a lock below it.
 COARSE = (
     Mode.IS,
     Mode.IX,
@@ -147,6 +154,7 @@ class LockTable:
         # These are the same records, oldest first and up to the latest, each with the number of its statement.
         self._undo_logs: dict[bytes, list[tuple[int, Modes]]] = {}
         self._after_brief: dict[bytes, Modes] = {}  # the modes that remain when a transaction's brief locks end
+        self._spilled: dict[bytes, SpilledLocks] = {}
         self.reservations: dict[bytes, Reservation] = {}  # by priority
 
     # -- acquiring and releasing
@@ -205,16 +213,13 @@ class LockTable:
         """Drops the request of `txn`, which keeps its locks. Returns the transactions that this unblocks."""
         return self._grant_waiters(self._drop_waiter(txn))
 
-    def keep_only(self, txn: bytes, resources: Iterable[Resource]) -> list[bytes]:
-        """Works like `release`, but keeps the locks on `resources`, as an aborted transaction must while its spills are
-        undone.
+    def retain(self, txn: bytes) -> list[bytes]:
+        """Works like `withdraw` for an aborted transaction, which keeps its locks until its spills are given up.
 
         They get HIGHEST_PRIORITY, so that nobody tries to wound their holder.
         """
-        retained = Waiter(txn, HIGHEST_PRIORITY, [(resource, self._held[txn][resource]) for resource in resources])
-        touched = self._drop(txn)
-        self._grant(retained)
-        return self._grant_waiters(touched)
+        self._priorities[txn] = HIGHEST_PRIORITY + txn
+        return self.withdraw(txn)
 
     def raise_priority(self, txn: bytes, priority: bytes) -> list[bytes]:
         """Gives `txn` a higher priority. Returns the transactions that this unblocks."""
@@ -231,6 +236,52 @@ class LockTable:
         waiter = Waiter(txn, priority, list(held))
         assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
         self._grant(waiter)
+
+    def rebuild_spilled(self, txn: bytes, tables: Iterable[int]) -> None:
+        """Keeps further transactions out of the tables in which `txn` had locks that a new leader does not know.
+
+        It must follow all calls of `rebuild`, because other prepared transactions may share these tables.
+        """
+        if txn not in self._held:
+            self._grant(Waiter(txn, HIGHEST_PRIORITY, []))
+        self._spilled[txn] = SpilledLocks(None, tables)
+
+    def spill(self, txn: bytes, new_file: Callable[[], LockFile]) -> None:
+        """Moves the locks of `txn` on rows and prefixes to its file, if they are too many.
+
+        Brief locks stay in memory, unless they are very many themselves. They then become lasting ones.
+        """
+        held = self._held.get(txn, {})
+        counts = self._counts.get(txn, {})
+        if len(held) - len(counts) - counts.get(CATALOG_TABLE, 0) <= MAX_LOCKS:
+            return
+        brief = self._after_brief.get(txn, {})
+        if len(brief) > MAX_LOCKS // 2:
+            brief = self._after_brief[txn] = {node: mode for node, mode in brief.items() if not node[1]}
+        moved: Modes = {
+            node: mode for node, mode in held.items() if node[1] and node[0] != CATALOG_TABLE and node not in brief
+        }
+        for resource in moved:
+            del held[resource]
+            counts[resource[0]] -= 1
+            self._drop_holder(txn, resource)
+        if txn not in self._spilled:
+            self._spilled[txn] = SpilledLocks(new_file())
+        self._spilled[txn].add(self._by_statement(txn, moved))
+
+    def _by_statement(self, txn: bytes, modes: Modes) -> list[tuple[int, bytes, int, int]]:
+        """Takes the nodes of `modes` out of the undo log. Returns (table, key, statement, mode) for each mode that a
+        statement has given to one of them.
+        """
+        locks: list[tuple[int, bytes, int, int]] = []
+        undo_log = self._undo_logs.get(txn, [])
+        for statement, replaced in reversed(undo_log):
+            for resource in [node for node in replaced if node in modes]:
+                if (mode := modes[resource]) is not None:
+                    locks.append((resource[0], resource[1], statement, int(mode)))
+                modes[resource] = replaced.pop(resource)
+        undo_log[:-1] = [record for record in undo_log[:-1] if record[1]]
+        return locks + [(table, key, 0, int(mode)) for (table, key), mode in modes.items() if mode is not None]
 
     # -- giving locks back early; a returned list has the transactions that got their locks
 
@@ -254,7 +305,11 @@ class LockTable:
         self.checkpoint(txn, current)
         # A later rollback may still release the locks that stay.
         self._checkpoints[txn].update(earlier)
-        return self._weaken(txn, earlier, must_stay)
+        granted = self._weaken(txn, earlier, must_stay)
+        if txn in self._spilled:
+            self._spilled[txn].roll_back(statement)
+            granted += self._grant_waiters(list(self._queues))
+        return granted
 
     def make_brief(self, txn: bytes) -> None:
         """Turns the locks that `txn` has taken on keys since its checkpoint into brief ones."""
@@ -320,7 +375,22 @@ class LockTable:
 
     # -- queries
 
+    def spilled_tables(self, txn: bytes) -> list[int]:
+        """Returns the tables in which `txn` has spilled locks."""
+        return sorted(self._spilled[txn].tables) if txn in self._spilled else []
+
+    def spilled_mode(self, txn: bytes, resource: Resource) -> Mode | None:
+        """Returns the mode that the spilled locks of `txn` give it on a node, or None."""
+        numbers = self._spilled[txn].modes_of(resource[0], resource[1]) if txn in self._spilled else []
+        if numbers is None:
+            return Mode.X
+        joined: Mode | None = None
+        for number in numbers:
+            joined = _BY_NUMBER[number] if joined is None else JOIN[joined][number]
+        return joined
+
     def held_by(self, txn: bytes) -> dict[Resource, Mode]:
+        """Returns the locks of `txn` that are in memory."""
         return self._held.get(txn, {})
 
     def lasting_of(self, txn: bytes) -> dict[Resource, Mode]:
@@ -358,7 +428,7 @@ class LockTable:
         victims: dict[bytes, Resource] = {}
         for resource, mode in waiter.requested:
             target = self._target(txn, resource, mode)
-            for holder, held_mode in self._holders.get(resource, {}).items():
+            for holder, held_mode in self._holders_of(resource).items():
                 if holder != txn and CONFLICT[held_mode][target] and self._priorities[holder] > waiter.priority:
                     victims.setdefault(holder, resource)
         return victims
@@ -382,7 +452,7 @@ class LockTable:
         """Returns the holders that conflict with `requested`. Snapshot reads take no locks, but may wait for these."""
         holders: dict[bytes, None] = {}
         for resource, mode in requested:
-            for holder, held_mode in self._holders.get(resource, {}).items():
+            for holder, held_mode in self._holders_of(resource).items():
                 if CONFLICT[held_mode][mode]:
                     holders[holder] = None
         return holders
@@ -395,7 +465,7 @@ class LockTable:
             return None
         for resource, mode in waiter.requested:
             target = self._target(txn, resource, mode)
-            for holder, held_mode in self._holders.get(resource, {}).items():
+            for holder, held_mode in self._holders_of(resource).items():
                 if holder != txn and CONFLICT[held_mode][target]:
                     return holder, resource
         for resource, mode in waiter.requested:
@@ -412,7 +482,7 @@ class LockTable:
         blockers: dict[bytes, tuple[Resource, bool]] = {}
         for resource, mode in self._waiters[txn].requested:
             target = self._target(txn, resource, mode)
-            for holder, held_mode in self._holders.get(resource, {}).items():
+            for holder, held_mode in self._holders_of(resource).items():
                 # A conflict that a rollback would not end replaces one that it would.
                 if holder != txn and CONFLICT[held_mode][target] and (holder not in blockers or blockers[holder][1]):
                     mode_at_checkpoint = self._checkpoints.get(holder, {}).get(resource, held_mode)
@@ -435,6 +505,14 @@ class LockTable:
         current = held.get(resource) if held else None
         return mode if current is None else JOIN[current][mode]
 
+    def _holders_of(self, resource: Resource, requester: bytes = b"") -> dict[bytes, Mode]:
+        """Returns the modes on a node by transaction, including the spilled locks of all but the `requester`."""
+        holders = self._holders.get(resource, {})
+        for txn in self._spilled:
+            if txn != requester and (mode := self.spilled_mode(txn, resource)) is not None:
+                holders = holders | {txn: JOIN[holders.get(txn, mode)][mode]}
+        return holders
+
     def _has_conflicting_holder(self, txn: bytes, resource: Resource, mode: Mode) -> bool:
         return any(holder != txn for holder in self.conflicting([(resource, self._target(txn, resource, mode))]))
 
@@ -442,9 +520,9 @@ class LockTable:
         """Returns whether a holder, a waiter ahead or a reservation conflicts with any lock of the request."""
         txn = waiter.txn
         for resource, mode in waiter.requested:
-            holders = self._holders.get(resource)
+            holders = self._holders_of(resource, txn) if self._spilled else self._holders.get(resource)
             is_wanted = resource in self._queues or bool(self.reservations)
-            if holders is None and not is_wanted:
+            if not holders and not is_wanted:
                 continue
             target = self._target(txn, resource, mode)
             if holders:
@@ -467,13 +545,22 @@ class LockTable:
         for other in self._queues.get(resource, {}).values():
             is_ahead = other.skips_queue or other.priority < waiter.priority
             # If `other` waits for a lock that this waiter holds, queueing behind it would be a deadlock.
-            if is_ahead and self._clashes(other, {resource: target}) and not self._clashes(other, held):
+            is_in_way = is_ahead and self._clashes(other, {resource: target})
+            if is_in_way and not (self._clashes(other, held) or self._waits_for_spilled(other, waiter.txn)):
                 return other.txn
         for priority, reservation in self.reservations.items():
             mode = reservation.locks.get(resource)
             if mode is not None and CONFLICT[mode][target] and priority < waiter.priority[:PRIORITY_BYTES]:
                 return reservation.txn
         return b""
+
+    def _waits_for_spilled(self, waiter: Waiter, txn: bytes) -> bool:
+        """Returns whether the request of `waiter` conflicts with a spilled lock of `txn`."""
+        for resource, mode in waiter.requested if txn in self._spilled else []:
+            held = self.spilled_mode(txn, resource)
+            if held is not None and CONFLICT[held][self._target(waiter.txn, resource, mode)]:
+                return True
+        return False
 
     def _clashes(self, waiter: Waiter, locks: dict[Resource, Mode]) -> bool:
         """Returns whether the request of `waiter` conflicts with any of these `locks`."""
@@ -508,6 +595,9 @@ class LockTable:
         for resource in self._held.pop(txn, ()):
             self._drop_holder(txn, resource)
             touched.append(resource)
+        if txn in self._spilled:
+            self._spilled.pop(txn).close()
+            touched.extend(self._queues)
         self._counts.pop(txn, None)
         self._priorities.pop(txn, None)
         self._checkpoints.pop(txn, None)

@@ -22,6 +22,7 @@ from nodes.core.raft import replica as raft
 from nodes.core.raft.log import RaftLog
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.snapshot_transfer import RESEND_TICKS, SnapshotChunk, SnapshotReceiver, SnapshotSender
+from nodes.core.spilled_locks import SpilledLocks
 from nodes.core.txn.coordinator.idempotency import IdempotencyKeys
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.gateway.attempt import Attempt, AttemptState
@@ -29,6 +30,7 @@ from nodes.core.txn.messages import Execute, Finish, RefusalCause
 from nodes.core.txn.participant.draining import Drain
 from nodes.core.txn.participant.end_batching import EndTxnBatcher
 from nodes.core.txn.participant.execution import Participant
+from nodes.core.txn.participant.purging import Purger
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS, InDoubtResolver
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
@@ -184,8 +186,9 @@ CHECKS = (  # the checks count these situations themselves
     "locks held until the entry is applied",
     "conflict names winner and table",
     "written beside a prefix that is locked",
-    "escalated to a prefix",
-    "escalated to the table",
+    "written beside the spills of another",
+    "locks spilled",
+    "rows purged for a writer",
     "older waited behind younger",
     "cycle of waits",
     "older one met an interactive transaction at a lock",
@@ -585,6 +588,10 @@ def _answers(self: LocalReader, message: Any, rows: Any, error: BaseException | 
 _after(Spiller, "__init__")(lambda self, result, *arguments: _if(self._jobs, "spills undone by a new leader"))
 _before(LocalReader, "read")(lambda self, message: _if(self.state.spilled, "snapshot read beside spills"))
 _before(ShardState, "_on_end")(lambda self, entry: _if(entry.commit and entry.txn in self.spilled, "spills committed"))
+
+
+_before(SpilledLocks, "add")(lambda self, locks: _if(locks, "locks spilled"))
+_before(Purger, "purge_rows")(lambda self, entry, callback: _if(entry.keys, "rows purged for a writer"))
 
 
 @_before(Spiller, "prepare_step")

@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any
 
 from nodes.constants import Constants
-from nodes.core.txn.participant import execution, lock_planning
+from nodes.core import locks
+from nodes.core.txn.participant import execution
 from nodes.replicas.driver import Driver
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim import coverage
@@ -52,7 +53,7 @@ from txstore.protocol.requests import Reply, TxnState, TxnStatus
 
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
 MAX_ACTIVE = execution.MAX_ACTIVE
-MAX_LOCKS = lock_planning.MAX_LOCKS
+MAX_LOCKS = locks.MAX_LOCKS
 READERS = 3
 CPU_SECONDS = TIMEOUT_S  # this only ends endless loops, because a run normally takes a few seconds
 
@@ -91,7 +92,7 @@ class Simulation:
         self.historical = HistoricalReads(self, f"{seed} {profile}")
         self.stale = StaleReads(self, f"{seed} {profile}")
         self.max_active = self.rng.choice((4_096, 4_096, 2 if self.profile != "shop" else 8))  # 4,096 is rarely met
-        # With a limit of 3, most transactions escalate their locks.
+        # With a limit of 3, many transactions spill their locks.
         self.max_locks = random.Random(f"{seed} {profile} locks").choice((MAX_LOCKS, MAX_LOCKS, MAX_LOCKS, 3))
         self.monitor.poll_periodically(self.cluster)
 
@@ -102,13 +103,13 @@ class Simulation:
 
     def run(self) -> None:
         execution.MAX_ACTIVE = self.max_active
-        lock_planning.MAX_LOCKS = self.max_locks
+        locks.MAX_LOCKS = self.max_locks
         try:
             with self.shop.small_pages(), spills.limits(self.seed):
                 self._run_phases()
         finally:  # other tests in this process need the real limits
             execution.MAX_ACTIVE = MAX_ACTIVE
-            lock_planning.MAX_LOCKS = MAX_LOCKS
+            locks.MAX_LOCKS = MAX_LOCKS
 
     def _run_phases(self) -> None:
         if self.profile == "pairs":

@@ -65,7 +65,7 @@ def restarted(shard: SpillingShard) -> SpillingShard:
 
 def test_a_new_leader_locks_the_entries_until_it_has_undone_the_change() -> None:
     shard = restarted(migrating())
-    assert shard.locks.held_by(TXN) == {TABLE: Mode.X, (9, b""): Mode.X}
+    assert [shard.locks.spilled_mode(TXN, table) for table in (TABLE, (9, b""))] == [Mode.X, Mode.X]
     assert_undone(shard)
     assert shard.engine.tables() == [ACCOUNTS]
     assert not has_uncommitted(shard.engine)

@@ -31,7 +31,7 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
 
     `locks` are (table, key, mode number). `rows` are the results of its fragments, with which a duplicate of the
     Execute is answered. The transaction can only commit above `min_commit_ts`. If the entry `is_tentative`,
-    UnprepareTxn may follow.
+    UnprepareTxn may follow. In the `spilled_tables`, it has further locks, which only this leader knows.
     """
 
     txn: bytes
@@ -43,6 +43,7 @@ class PrepareTxn(msgspec.Struct, array_like=True, tag=40):
     min_commit_ts: int
     ddl: Change | None = None
     is_tentative: bool = False
+    spilled_tables: list[int] = []
 
 
 class UnprepareTxn(msgspec.Struct, array_like=True, tag=52):

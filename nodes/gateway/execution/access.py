@@ -71,6 +71,7 @@ MAX_DEFERRED_BYTES = 128 << 20  # of the keys that wait for a check; about 25 mi
 # interrupt a long chain.
 MAX_ROUNDS_AT_ONCE = 8
 MAX_REFRESHED_RANGES = 1_000  # `refresh` asks a shard's event loop to compare at most this many
+MAX_NOTED_LOCKS = 20_000  # beyond these a statement forgets its locks, so `refresh` compares their rows too
 MAX_BUFFERED_ENTRIES = 100  # a transaction that has buffered this many index entries buffers no more
 MAX_COLOCATED_ROWS = 20  # the rows of a larger transaction should spread over all shards
 
@@ -295,6 +296,7 @@ class LockingAccess(ShardAccess):
         self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
         # If the running statement has a `snapshot`, these are its locks on existing rows, as (table, key, mode).
         self.statement_locks: set[tuple[int, bytes, LockMode]] = set()
+        self.locks_gained = 0  # counts all that were ever added to these
         # These are the states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
         self.sequences: dict[int, dict[int, SequenceState]] = {}
         self.returns_effects = False  # the effects go to an SQL session, which keeps them itself (effects.py)
@@ -353,12 +355,16 @@ class LockingAccess(ShardAccess):
     async def _noting_locks(self, running: Awaitable[Rows], parts: FragmentsByShard, ts: int) -> Rows:
         """Awaits the step of these `parts`, which relies on the snapshot `ts`, and adds to `statement_locks`."""
         rows = await running
+        known = len(self.statement_locks)
         for fragments in parts.values():
             self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
             # A first fragment without SQL is a plan check. After the snapshot was taken, it locks tables that the
             # statement's code has reached only since then.
             if ts and fragments and not fragments[0].sql:
                 self.statement_locks.update([(lock.table, lock.key, lock.mode) for lock in fragments[0].locks])
+        self.locks_gained += len(self.statement_locks) - known
+        if len(self.statement_locks) > MAX_NOTED_LOCKS:
+            self.statement_locks.clear()
         return rows
 
     def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Awaitable[Rows]:

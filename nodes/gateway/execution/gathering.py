@@ -15,6 +15,7 @@ from __future__ import annotations
 import msgspec
 
 from nodes.core.limits import is_overflow
+from nodes.core.txn.messages import concurrent_update, is_concurrent_update
 from nodes.gateway.execution.foreign_rows import ForeignRows, may_be_false
 from nodes.gateway.execution.postgres_runs import WHOLE, Part, PostgresRuns
 from nodes.gateway.execution.result_pages import ResultPage
@@ -30,13 +31,15 @@ from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
 from nodes.sql.gather.ordered_ranges import LIMIT_GROWTH, FirstRows, after_skipping
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.gather.steps import ComputeValues
+from nodes.sql.gather.steps import ComputeValues, RereadRows
+from nodes.sql.locks import LockMode
 from nodes.sql.text import identifiers_in
-from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
+from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.effects import compacted
 
 PAGE_ROWS = 500  # on each shard, for a write that runs page by page
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
+PAGE_SAVEPOINT = "page".ljust(64)
 
 _split_rows = msgspec.json.Decoder(list[msgspec.Raw]).decode  # splits packed rows without decoding their values
 
@@ -163,12 +166,54 @@ class Gathering:
             except TooLarge as error:
                 pages.shrink(error)
                 continue
-            await execution.write(outcome)
+            outcome = await self._write_page(outcome, scans[plan.paged_scan], part._replace(is_last=is_last))
             pages.advance(scans[plan.paged_scan])
             outcome.effects = compacted(part.effects + outcome.effects)
             if not pages.after:
                 return outcome
             part = Part(bytes(outcome.result), False, part.written_pages + 1, outcome.effects)
+
+    async def _write_page(self, outcome: GatherResult, page: Fetched, part: Part) -> GatherResult:
+        """Writes the `outcome` of one page, and returns the outcome that counts.
+
+        If another transaction has changed one of its rows, READ COMMITTED would begin the whole statement anew, and so
+        might never finish a table that is in use. So a later page of a statement with a single scan is evaluated again
+        instead, on the latest versions of its rows, as in PostgreSQL.
+        """
+        execution = self._execution
+        writer = execution.reads.access.writer
+        is_plain = len(execution.plan.scans) == 1 and part.written_pages > 0
+        if not is_plain or writer is None or writer.snapshot is None or writer.repeatable_ts:
+            await execution.write(outcome)
+            return outcome
+        try:
+            with writer.atomic(PAGE_SAVEPOINT):
+                await execution.write(outcome)
+            return outcome
+        except Conflict as error:
+            if not is_concurrent_update(error.info):
+                raise
+        snapshot = writer.snapshot
+        writer.snapshot = None  # these steps rely on their locks alone
+        try:
+            outcome = await self._evaluation({0: await self._latest_versions(page)}, part).run()
+            await execution.write(outcome)
+        finally:
+            writer.snapshot = snapshot
+        return outcome
+
+    async def _latest_versions(self, page: Fetched) -> Fetched:
+        """Locks and reads the rows of a page of the only scan. Raises `concurrent_update` if one is gone, because it
+        may have got another key.
+        """
+        execution = self._execution
+        table = execution.plan.tables[execution.plan.scans[0].table].table
+        context = msgspec.structs.replace(execution.context, writes=True, row_mode=LockMode.NX)
+        parts = await execution.reads.compute(RereadRows(context, table, page.packed))
+        (latest,) = await execution.reads.fetch([ReadPlan(context, table, parts, "by key")])
+        if sum([batch.row_count for batch in latest.batches]) < sum([batch.row_count for batch in page.batches]):
+            raise concurrent_update()
+        return latest
 
     async def _for_page(self, page: ResultPage, in_files: bool) -> GatherResult:
         """Runs a SELECT for smaller and smaller pages of its result, until one fits."""
@@ -185,8 +230,6 @@ class Gathering:
         """Reads the scans that `scans` lacks, evaluates the statement, writes its changes, and deletes the files."""
         execution = self._execution
         rows = GatheredRows(execution, may_use_files=True)
-        if execution.marks.by_table:
-            execution.marks.require_range_locks()
         execution.marks.start_over()
         execution.reads.start_over()
         execution.reads.source = "the gathered rows, from temporary files"
@@ -194,6 +237,7 @@ class Gathering:
             await self._reader.gather_large(scans, rows)
             runs = PostgresRuns(execution, rows, execution.bound.is_explained, part)
             outcome = await _Evaluation(execution, self._reader, runs, rows, scans).run()
+            await execution.marks.lock_files(execution.plan, execution.context, rows.files)
             await execution.write(outcome)
             return outcome
         finally:
@@ -228,7 +272,7 @@ class _Evaluation:
         for number, fetched in scans.items():
             rows.add(execution.plan.scans[number].table, fetched.packed)
         runs.work.scanned = [len(table_rows) for table_rows in rows.in_memory]
-        runs.work.marked_tables = list(execution.marks.by_table)
+        runs.work.marked_tables = [] if rows.directory else list(execution.marks.by_table)
         if skipped := sum([fetched.skipped for fetched in scans.values()]):
             runs.work.gathered = after_skipping(execution.gathered, skipped)
 

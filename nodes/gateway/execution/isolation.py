@@ -214,7 +214,7 @@ class SnapshotSearch:
         transfers, expecting to see those of the lock's last holder. Here all queries share one snapshot, which is right
         only if nothing that they have read has changed by the time they have their locks.
         """
-        held_before = len(self._access.statement_locks)
+        held_before = self._access.locks_gained
         try:
             result = await work
         except (BadRequest, ConstraintViolation) as error:
@@ -227,5 +227,5 @@ class SnapshotSearch:
 
     async def _refresh(self, searches: TxnSnapshotAccess, held_before: int) -> None:
         """Compares the searches with a fresh snapshot, if the statement has got further locks."""
-        if len(self._access.statement_locks) > held_before:
+        if self._access.locks_gained > held_before:
             await searches.refresh(SnapshotAccess(self._reads, self._user), self._deadline)

@@ -18,6 +18,7 @@ import msgspec
 from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads
 from nodes.gateway.failures.restarts import Reason, Restart
+from nodes.postgres.client.temp_files import ReadTempFile
 from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.gather.indexes import key_columns
 from nodes.sql.gather.read_context import ReadContext
@@ -59,7 +60,7 @@ class RowMarks:
     def require_range_locks(self) -> None:
         """Gives up a search in a snapshot, so that the statement runs again and locks all that it searches.
 
-        Call it if rows in temporary files need locks. They are too many to lock them one by one.
+        Call it if rows in temporary files need locks that `lock_files` does not take.
         """
         if self._reads.searches is not None:
             raise Restart(Reason.SEARCH_ABANDONED)
@@ -92,13 +93,31 @@ class RowMarks:
         if chosen == self._locked:
             return
         self._locked = chosen
+        await self._lock_rows(plan, context, chosen, {})
+
+    async def lock_files(self, plan: GatherPlan, context: ReadContext, files: list[list[str]]) -> None:
+        """Locks all rows of the marked tables that are in these temporary `files`, one file at a time."""
+        for position in self.by_table:
+            for name in files[position]:
+                packed = msgspec.msgpack.decode(await self._reads.compute(ReadTempFile(name)), type=list[bytes])
+                await self._lock_rows(plan, context, {position: packed}, plan.projections)
+
+    async def _lock_rows(
+        self,
+        plan: GatherPlan,
+        context: ReadContext,
+        chosen: dict[int, PackedRows],
+        projections: dict[int, tuple[int, ...]],
+    ) -> None:
+        """Locks the `chosen` rows of each table, and reads only the columns of its projection, if it has one."""
+        reads = self._reads
         read_plans = []
         for position, packed in chosen.items():
             table = plan.tables[position].table
             locking = self._locking_context(plan, context, position)
             if plan.skips_conflicts and not plan.runs_code and position not in self.by_table:
                 locking = msgspec.structs.replace(locking, is_brief=True)
-            parts = await reads.compute(RereadRows(locking, table, packed))
+            parts = await reads.compute(RereadRows(locking, table, packed, projections.get(position, ())))
             read_plans.append(ReadPlan(locking, table, parts, "by key"))
         for position, read_plan, locked in zip(chosen, read_plans, await reads.fetch(read_plans), strict=True):
             # FOR KEY SHARE allows a row to have changed, but not to be gone or to have other keys. The parameters are

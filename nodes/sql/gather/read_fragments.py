@@ -44,6 +44,9 @@ def read(
 
     A `window` gives each shard its share of the filter's limit.
     """
+    is_whole = window is None and not row_filter.limit and row_filter.after is None
+    if len(keys) > MAX_LOCKED_KEYS and is_whole and (context.writes or context.row_mode) and not context.at_snapshot:
+        return in_locked_groups(context, table, keys, row_filter)
     search = _Search(context, table, keys, row_filter)
     chunk_size = MAX_VALUES // max(len(keys[0]), 1)
     parts: FragmentsByShard = {}
@@ -54,6 +57,12 @@ def read(
             share = (0, row_filter.limit) if window is None else window.share_of(name)
             parts[name] = [search.fragment(chunk, after, locks, share) for chunk in chunks]
     return parts
+
+
+def in_locked_groups(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
+    """Works like `read`, but with so few keys in each fragment that it locks these, and not their table."""
+    starts = range(0, len(keys), MAX_LOCKED_KEYS)
+    return together([read(context, table, keys[start : start + MAX_LOCKED_KEYS], row_filter) for start in starts])
 
 
 def route(context: ReadContext, table: TableDef, keys: Tuples) -> dict[str, tuple[Tuples, list[Lock]]]:

@@ -246,22 +246,22 @@ class IndexLookup(msgspec.Struct, array_like=True, tag="follow"):
 
 
 class RereadRows(msgspec.Struct, array_like=True, tag="again"):
-    """Computes the fragments that read these rows again by their keys."""
+    """Computes the fragments that read these rows again by their keys, with the columns of the `projection`."""
 
     result_type: ClassVar[Any] = FragmentsByShard
 
     context: ReadContext
     table: TableDef
     packed: PackedRows
+    projection: tuple[int, ...] = ()
 
     @property
     def size(self) -> int:
         return sum(map(len, self.packed))
 
     def run(self, _: object = None) -> FragmentsByShard:
-        return read_fragments.by_keys(
-            self.context, self.table, [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
-        )
+        keys = [rows.key_of(self.table, row) for row in rows.unpack(self.table, self.packed)]
+        return read_fragments.in_locked_groups(self.context, self.table, keys, RowFilter(projection=self.projection))
 
 
 class NewRows(msgspec.Struct, array_like=True, tag="new"):

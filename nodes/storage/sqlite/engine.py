@@ -29,7 +29,7 @@ from typing import Any
 import apsw
 import msgspec
 
-from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
+from nodes.core.engine import Digest, Evaluation, LockFile, SpillInfo, TableRange, Watermarks
 from nodes.sql.fragments import FeedScan, Fragment, ShardRows, has_only_ready_rows
 from nodes.sql.images import Image
 from nodes.sql.schema import UNCOMMITTED, Change, EntryKind, TableDef, TableLifetime
@@ -48,6 +48,7 @@ from nodes.storage.sqlite.errors import (
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
 from nodes.storage.sqlite.layout import COMMITTED, Layout
+from nodes.storage.sqlite.lock_file import SqliteLockFile
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CATALOG_DDL,
@@ -321,6 +322,9 @@ class SqliteEngine(SqliteStore):
     def _discarded_in(self, table: int) -> Container[int]:
         """Returns the timestamps of the table's discarded spills."""
         return {ts for ts, interval in self._spills_in(table).by_ts.items() if interval.txn == spills.DISCARDED}
+
+    def new_lock_file(self) -> LockFile:
+        return SqliteLockFile()
 
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
         self._step(lambda: self._tables.publish(spills.publish_spills(self._main, txn, commit_ts), commit_ts))

@@ -55,6 +55,7 @@ _DISCARD = """
 UPDATE engine_spills SET txn = x'', number = ts WHERE txn = ? AND number > ? RETURNING table_id, ts"""
 _HIDE_DISCARDED = """
 INSERT INTO engine_hidden VALUES (?, x'', ?, ?) ON CONFLICT DO UPDATE SET begin = min(begin, excluded.begin)"""
+_HAS_DISCARDED = "SELECT 1 FROM engine_hidden WHERE table_id = ? AND txn = x''"
 _FIRST_DISCARDED = "SELECT ts FROM engine_spills WHERE txn = x'' AND table_id = ? ORDER BY number LIMIT 1"
 _DELETE_SPILLS = """
 DELETE FROM engine_spills WHERE rowid IN (
@@ -123,6 +124,9 @@ def hide(
 def hide_ddl(connection: SqliteConnection, txn: bytes, number: int, change: Change, ts: int) -> None:
     """Records a schema change that was just applied."""
     _record(connection, txn, number, _DDL, ts, SpilledDdl(change.ids), change.locked_ids)
+    for table in change.ids:
+        if list(connection.execute(_HAS_DISCARDED, (table,))):  # a purge may restore rows at any time
+            _mark_written(connection, txn, table)
 
 
 def _record(

@@ -43,7 +43,7 @@ def totals(client: Cluster | Transaction) -> list[object]:
 
 
 def locked_totals(client: Cluster) -> list[object]:
-    """Waits until all spills are undone."""
+    """Reads the current rows, under locks."""
     return client.run(totals)
 
 
@@ -106,7 +106,7 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
         assert totals(other) == LOADED
     successor = local_cluster.leader_of("s1")
     local_cluster.start(leader)
-    assert any(locks.shard == "s1" for locks in client.running().locks), "the undoing takes several seconds"
+    assert locked_totals(client) == LOADED  # the purge takes several seconds more
     local_cluster.kill(successor)
     local_cluster.start(successor)
     assert_on_every_node(local_cluster, LOADED)

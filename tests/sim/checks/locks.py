@@ -1,8 +1,8 @@
 """Inspects the lock tables of all shard leaders from outside.
 
 *Invariants checked* (docs/architecture/overview.md#invariants):
-- 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and X on
-  the tables of its spills until they are committed or undone. A schema change is evaluated under X on its new names.
+- 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and on
+  the tables of its spills until they are committed or given up. A schema change is evaluated under X on its new names.
 - 13: an older transaction waits for a younger one-shot request only while that is in flight and is being wounded.
   Every waiter has a blocker, and no cycle of waits across shards lasts.
 
@@ -87,12 +87,13 @@ class LockMonitor:
 
         def watched_finish(active: ActiveTxn) -> None:
             self._check_planned_locks(name, participant, active, is_evaluating=False)
-            held = participant.locks.held_by(active.txn)
             for image in active.images:
                 table = participant.state.engine.table(image.table)
                 assert table is not None, "the image belongs to a table that this shard does not have"
                 paths = lock_paths(image, table)
                 keeps_key = paths[:1] == paths[1:]
+                nodes = [((image.table, node), Mode.X) for path in paths for node in path]
+                held = with_spilled(participant.locks, active.txn, nodes)
                 for path in paths:
                     message = f"{name}: {active.txn.hex()} writes {path[-1]!r} of {table.name} and holds no lock for it"
                     require(
@@ -114,11 +115,9 @@ class LockMonitor:
             require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 
     def _count(self, participant: Participant, active: ActiveTxn, table: TableDef, path: list[bytes]) -> None:
-        """Counts lock escalations of this writer, and the prefix locks that others hold meanwhile."""
-        held = participant.locks.held_by(active.txn)
-        escalated = [node for node in path[:-1] if held.get((table.id, node)) == Mode.X]
-        if escalated and table.id != CATALOG_TABLE:
-            count("escalated to a prefix" if escalated[0] else "escalated to the table")
+        """Counts the spills and the prefix locks that others have while this one writes."""
+        if any(other != active.txn and table.id in each.tables for other, each in participant.state.spilled.items()):
+            count("written beside the spills of another")
         for other, other_locks in participant.locks._held.items():
             for (table_id, key), mode in (
                 other_locks.items() if other != active.txn and len(table.primary_key) > 1 else ()
@@ -156,7 +155,7 @@ class LockMonitor:
                 message = (
                     f"{group.group}: {decoded.txn.hex()} does not hold the locks of its entry when that is applied"
                 )
-                require(holds(participant.locks.held_by(decoded.txn), wanted), LOCKS, message)
+                require(holds(with_spilled(participant.locks, decoded.txn, wanted), wanted), LOCKS, message)
                 count("locks held until the entry is applied")
 
     # -- the wait-for graph
@@ -196,8 +195,10 @@ class LockMonitor:
         machine: Any = group.machine
         participant: Participant = machine.leadership.participant
         for txn, spilled in participant.state.spilled.items():
-            wanted = [((table, b""), Mode.X) for table in spilled.tables]
-            require(holds(participant.locks.held_by(txn), wanted), LOCKS, f"{group.group}: spills are not locked")
+            in_tables = {table for table, _ in spilled.rows.values()}
+            wanted = [((table, b""), Mode.IX) for table in in_tables]
+            held = with_spilled(participant.locks, txn, wanted)
+            require(holds(held, wanted), LOCKS, f"{group.group}: spills are not locked")
         for waiter in participant.locks._waiters.values():
             blockers = dict(waits_for(participant.locks, waiter))
             message = f"{group.group}: {waiter.txn.hex()} waits although nothing blocks it"
@@ -253,6 +254,18 @@ class LockMonitor:
         require(not cycle, WAITS, f"a cycle has lasted {MAX_CYCLE_DURATION // SECOND} s without faults: {message}")
 
 
+def with_spilled(locks: LockTable, txn: bytes, wanted: Iterable[tuple[Resource, Mode]]) -> dict[Resource, Mode]:
+    """Returns the locks of `txn` in memory, and those that it has spilled on the `wanted` nodes and their tables."""
+    held = locks.held_by(txn)
+    if txn not in locks._spilled:
+        return held
+    held = dict(held)
+    for resource in [node for (table, key), _ in wanted for node in ((table, b""), (table, key))]:
+        if (mode := locks.spilled_mode(txn, resource)) is not None:
+            held[resource] = JOIN[held.get(resource, mode)][mode]
+    return held
+
+
 def cycle_in(edges: Iterable[tuple[Any, Any]]) -> list[Any]:
     """Returns the vertices of a cycle in order, or [] if there is none."""
     graph: TopologicalSorter[Any] = TopologicalSorter()
@@ -293,7 +306,8 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
     for older in () if waiter.skips_queue else locks._waiters.values():
         if not older.skips_queue and older.priority >= waiter.priority:
             continue
-        if own and any(at in own and CONFLICT[own[at]][target_mode(older, at, mode)] for at, mode in older.requested):
+        held = with_spilled(locks, waiter.txn, older.requested)
+        if any(at in held and CONFLICT[held[at]][target_mode(older, at, mode)] for at, mode in older.requested):
             continue  # it stands behind this waiter's locks
         for resource, mode in older.requested:
             if resource in wanted:
@@ -302,7 +316,8 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
         target = target_mode(waiter, resource, mode)
         if own.get(resource) == target:
             continue
-        for other, held in locks._held.items():
+        for other in locks._held:
+            held = with_spilled(locks, other, [(resource, mode)])
             if other != waiter.txn and resource in held and CONFLICT[held[resource]][target]:
                 yield other, locks._priorities[other]
         for older, each in queued.get(resource, ()):

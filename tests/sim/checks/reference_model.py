@@ -168,7 +168,7 @@ class ShardModel:
 
     def _spill(self, entry: Spill) -> None:
         """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
-        locks = [(table, b"", Mode.X) for table in tables_of(entry)]
+        locks = self._locks_of(entry)
         label = f"{self.group}: {entry.txn.hex()}"
         require(entry.txn not in self.prepared, "4 atomicity", f"{label} spills after its prepare")
         self._check_locks(CommitTxn(entry.txn, entry.images, locks, [], entry.ts))
@@ -177,6 +177,18 @@ class ShardModel:
         if entry.ddl is not None:
             self.model.on_spilled_version(entry.txn, entry.ddl.version)
             self._define(entry.ddl, FOREVER)
+
+    def _locks_of(self, spill: Spill) -> list[tuple[int, bytes, Mode]]:
+        """Returns the weakest locks that the spill's transaction may have."""
+        if spill.ddl is not None:
+            return [(table, b"", Mode.X) for table in spill.ddl.locked_ids]
+        locks = [(spill.images[0].table, b"", Mode.IX)]
+        for image in spill.images:
+            paths = lock_paths(image, self.tables[image.table])
+            for path in paths:
+                locks += [(image.table, node, Mode.IX) for node in path[:-1]]
+                locks.append((image.table, path[-1], Mode.NX if paths[:1] == paths[1:] else Mode.X))
+        return locks
 
     def _undo_spill(self, entry: UndoSpill) -> None:
         require(entry.txn not in self.prepared, "4 atomicity", f"{self.group} undoes the prepared {entry.txn.hex()}")
@@ -301,8 +313,11 @@ class ShardModel:
                 free = held is None or not CONFLICT[held][mode]
                 require(free, "11 locks", f"{self.group}: {entry.txn.hex()} and {other.txn.hex()} hold {table} {key!r}")
         for spill in [spill for spills in self.spills.values() for spill in spills]:
-            is_free = all((table, b"") not in locks for table in tables_of(spill))
-            message = f"{self.group}: {entry.txn.hex()} locks a table with spills of {spill.txn.hex()}"
+            is_free = not any(
+                (table, key) in locks and CONFLICT[locks[table, key]][mode]
+                for table, key, mode in self._locks_of(spill)
+            )
+            message = f"{self.group}: {entry.txn.hex()} locks rows in the spills of {spill.txn.hex()}"
             require(is_free or spill.txn == entry.txn, "11 locks", message)
         for image in entry.images:
             if image.table == CATALOG_TABLE:

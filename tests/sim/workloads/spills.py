@@ -1,4 +1,4 @@
-"""Makes interactive transactions spill (spilling.py), in a third of the seeds from 1,002 on.
+"""Makes interactive transactions spill their rows (spilling.py), in a third of the seeds from 1,002 on.
 
 Lower seeds keep the real limits, because the searches for other mutants depend on their histories.
 """

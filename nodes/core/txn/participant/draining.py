@@ -176,7 +176,7 @@ class Drain:
 
     def _is_large(self, txn: bytes) -> bool:
         """Returns whether `txn` has spills, or holds X on a whole table."""
-        if txn == _CLEAN_UP or txn in self._participant.state.spilled:
+        if txn == _CLEAN_UP or txn in self._participant.state.spilled or self._participant.locks.spilled_tables(txn):
             return True
         return any(mode == Mode.X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
 

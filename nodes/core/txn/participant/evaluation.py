@@ -176,15 +176,15 @@ class StatementRunner:
         participant.finish(active)
 
     def _write_locks(self, active: ActiveTxn) -> LockList:
-        """Returns the missing locks for the evaluated images, and X on the tables that the next step must spill."""
+        """Returns the missing locks for the evaluated images."""
         locks = self._locks
         required: LockList = []
         # An INSERT of finished rows has their keys among its planned locks already.
         if not has_only_ready_rows(active.fragments):
             held = locks.held_by(active.txn)
             wanted = lock_planning.image_locks(self._state.engine, held, active.images)
-            required = lock_planning.locks_to_acquire(held, wanted, locks.counts_of(active.txn))
-        return required + self._spiller.table_locks(active) if active.step else required
+            required = lock_planning.locks_to_acquire(held, wanted)
+        return required
 
     def _check_limits(self, active: ActiveTxn, evaluation: Evaluation, added_bytes: int) -> ErrorInfo | None:
         """Returns an error if the evaluation exceeds a limit, or its snapshot has expired. An interactive transaction

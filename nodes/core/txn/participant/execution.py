@@ -27,7 +27,7 @@ from functools import partial
 
 from nodes.core import limits
 from nodes.core.host import GATEWAY, Host
-from nodes.core.locks import MODES, LockTable, Mode, Resource
+from nodes.core.locks import JOIN, MODES, LockTable, Mode, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.trace_events import TraceEvent
 from nodes.core.txn.entries import AbortTxn, CommitTxn, OutcomeRecord, PrepareTxn, encode
@@ -169,6 +169,8 @@ class Participant:
 
     def _lock(self, active: ActiveTxn) -> None:
         """Requests the planned locks. Fails the statement if NOWAIT meets a lock."""
+        if self.state.discarded and self._waits_for_table(active):
+            return
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
             self.fail_statement(active, Refused(active.txn, self.host.group, RefusalCause.FAILED, error=error))
@@ -177,9 +179,13 @@ class Participant:
             planned, brief = lock_planning.planned_locks(active.fragments, held, active.is_weak)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), Mode.IS)  # even SKIP LOCKED waits for an uncommitted schema change
-            counts = self.locks.counts_of(active.txn)
-            required = lock_planning.locks_to_acquire(held, planned, counts)
-            self.acquire(active, required, lock_planning.locks_to_acquire(held, brief, counts) if brief else ())
+            required = lock_planning.locks_to_acquire(held, planned)
+            self.acquire(active, required, lock_planning.locks_to_acquire(held, brief) if brief else ())
+
+    def _waits_for_table(self, active: ActiveTxn) -> bool:
+        """Returns whether the statement first waits until a whole table is purged."""
+        resume = partial(self._lock, active)
+        return not active.prepares and self.spiller.purger.delays_locks(active.txn, active.fragments, resume)
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -289,10 +295,9 @@ class Participant:
         return bool(self._granted)
 
     def release(self, txn: bytes) -> None:
-        """Releases the locks of an ended transaction. Tables with its spills stay locked until these are undone."""
+        """Releases the locks of an ended transaction. If it has spills, that follows once they are given up."""
         self.row_locker.on_release(txn)
-        retained = self.spiller.abandon(txn)
-        self._granted.extend(self.locks.keep_only(txn, retained) if retained else self.locks.release(txn))
+        self._granted.extend(self.locks.retain(txn) if self.spiller.abandon(txn) else self.locks.release(txn))
 
     def _wound_for(self, txn: bytes) -> None:
         """Aborts the younger transactions that block `txn`, except those that a client holds open or that have skipped
@@ -364,15 +369,16 @@ class Participant:
     def restartable_statement(self, txn: bytes) -> int:
         """Returns the number of the statement whose locks `txn` could release to break a deadlock, or 0.
 
-        A transaction with spills has none. The statement may have locked a table in order to spill the rows of earlier
-        statements, and these would lose their lock.
+        A transaction with spills has none, because its statement may have done much work. Nor does the lock table look
+        up which statement has taken a spilled lock.
         """
         active = self.active.get(txn)
-        return 0 if active is None or txn in self.state.spilled else active.statement
+        return 0 if active is None or txn in self.state.spilled or self.locks.spilled_tables(txn) else active.statement
 
     def release_early(self, active: ActiveTxn, message: Execute) -> None:
         """Releases the locks that a step gives up. The writes under them are undone by now."""
         txn = active.txn
+        self.row_locker.note_writes(txn)
         if message.is_new_run:
             self.locks.make_brief(txn)
         must_stay = partial(self._must_stay, active, message.restart)
@@ -402,7 +408,7 @@ class Participant:
             writes = active.writes.tables.get(table)
             return has_spills or (writes is not None and bool(writes.under(key)))
         entry = self.state.engine.table(table) if release == RestartStep.ROLL_BACK else None
-        return not key and (has_spills or (entry is not None and entry.kind == EntryKind.SEQUENCE))
+        return not key and entry is not None and entry.kind == EntryKind.SEQUENCE
 
     def on_skip_queue(self, message: SkipQueue) -> None:
         """Lets the statement pass the other waiters, if it is still waiting."""
@@ -440,7 +446,8 @@ class Participant:
         if active.finish == Finish.PREPARE or active.prepares:
             if active.step:
                 active.images = active.writes.images()
-            self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
+            entry = lock_planning.prepare_entry(active, self._held_by(active), self.locks.spilled_tables(active.txn))
+            self._append(active, encode(entry))
         elif active.finish == Finish.KEEP_OPEN:
             self.interactive.done(active)
         # An interactive transaction logs its commit even without changes. A later fence would otherwise abort it.
@@ -454,8 +461,14 @@ class Participant:
             self._confirm(active, Finished(active.txn, self.host.group, 0, active.rows, self.state.largest_ts))
 
     def _held_by(self, active: ActiveTxn) -> list[tuple[int, bytes, Mode]]:
-        """Returns the transaction's locks as log entries have them: (table, key, mode)."""
-        return [(resource[0], resource[1], mode) for resource, mode in self.locks.held_by(active.txn).items()]
+        """Returns the transaction's locks as log entries have them: (table, key, mode). Of the spilled ones, these are
+        only those of its images.
+        """
+        held = self.locks.held_by(active.txn)
+        if self.locks.spilled_tables(active.txn):
+            of_images = lock_planning.image_locks(self.state.engine, held, active.images)
+            held = held | {node: JOIN[held.get(node, mode)][mode] for node, mode in of_images.items()}
+        return [(resource[0], resource[1], mode) for resource, mode in held.items()]
 
     def _on_timestamp(self, active: ActiveTxn, ts: int) -> None:
         if self.active.get(active.txn) is not active or active.state != ActiveState.TIMESTAMPING:

@@ -9,10 +9,9 @@ nodes/core/locks.py describes the lock tree and its modes.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import reduce
 
 from nodes.core.engine import Engine
-from nodes.core.locks import COARSE, JOIN, MODES, Mode, Resource
+from nodes.core.locks import JOIN, MODES, Mode, Resource
 from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
@@ -21,8 +20,6 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.images import Image
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change
-
-MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
 
 
 def planned_locks(
@@ -109,21 +106,8 @@ def image_locks(engine: Engine, held: Mapping[Resource, Mode], images: Sequence[
     return required
 
 
-def locks_to_acquire(
-    held: Mapping[Resource, Mode], required: Mapping[Resource, Mode], counts: Mapping[int, int]
-) -> LockList:
-    """Returns the locks that `required` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the
-    topmost prefixes, and to the whole table if these are still too many. `counts` counts `held` by table."""
-    if len(held) + len(required) <= MAX_LOCKS:
-        return _missing_locks(held, required)
-    escalated: dict[Resource, Mode] = {}
-    for table in dict.fromkeys(table for table, _ in required):
-        in_table = {resource: mode for resource, mode in required.items() if resource[0] == table}
-        escalated |= _escalated(held, in_table, table, counts.get(table, 0))
-    return _missing_locks(held, escalated)
-
-
-def _missing_locks(held: Mapping[Resource, Mode], required: Mapping[Resource, Mode]) -> LockList:
+def locks_to_acquire(held: Mapping[Resource, Mode], required: Mapping[Resource, Mode]) -> LockList:
+    """Returns the locks that `required` adds to `held`."""
     return [
         (resource, mode)
         for resource, mode in required.items()
@@ -131,29 +115,11 @@ def _missing_locks(held: Mapping[Resource, Mode], required: Mapping[Resource, Mo
     ]
 
 
-def _escalated(
-    held: Mapping[Resource, Mode], required: dict[Resource, Mode], table: int, count: int
-) -> dict[Resource, Mode]:
-    """Returns the locks needed in one table, escalated if they are too many beside the `count` held ones."""
-    if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
-        return required
-    required = {resource: COARSE[mode] for resource, mode in required.items()}
-    # Each lock is merged into the topmost required prefix above it: X on the rows (7, 1) and (7, 2) becomes X on the
-    # prefix (7). A prefix sorts directly before its keys, so one pass is enough.
-    by_prefix = dict[Resource, Mode]()
-    topmost = b""
-    for resource in sorted(required):
-        topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]
-        by_prefix[table, topmost] = JOIN[by_prefix.get((table, topmost), Mode.IS)][required[resource]]
-    if count + sum(resource not in held for resource in by_prefix) <= MAX_LOCKS:
-        return by_prefix
-    return {(table, b""): reduce(lambda joined, mode: JOIN[joined][mode], required.values())}
-
-
-def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, Mode]]) -> PrepareTxn:
+def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, Mode]], spilled_tables: list[int]) -> PrepareTxn:
     """Returns the entry from which any leader of the shard can commit the transaction."""
     rows = [] if active.prepares else active.rows  # a step's answer has the rows
     entry = PrepareTxn(active.txn, active.priority, active.gateway, active.images, locks, rows, active.min_commit_ts)
     entry.ddl = active.ddl
     entry.is_tentative = active.prepares
+    entry.spilled_tables = spilled_tables
     return entry

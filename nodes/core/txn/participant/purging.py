@@ -1,11 +1,12 @@
 """A shard's leader cleans up after the rollback of a large transaction, which has released its locks at once.
 
 The rollback only *discards* the transaction's spills (spilling.py). Their versions stay in the store until they are
-*purged*: one spill in each tick, so that other users are not slowed down. Meanwhile, a read skips these versions, as a
-snapshot does (snapshot_isolation.py). A write needs the current rows, so it first has the keys purged that it has
-locked. If it cannot name its keys, as in a schema change, it waits for the whole table.
+*purged*: one spill at a time, with pauses in which other users are served. Meanwhile, a read skips these versions, as
+a snapshot does (snapshot_isolation.py). A write needs the current rows, so it first has the keys purged that it has
+locked. If it cannot name its keys, it waits for the whole table. So does a schema change that adds a constraint, which
+the store would apply to the versions that a purge restores.
 
-*Invariant*: no fragment writes a key that has discarded versions, and no schema change meets any.
+*Invariant*: no fragment writes a key that has discarded versions, and the versions before these fit their table.
 See docs/architecture/transactions.md#large-transactions.
 """
 
@@ -21,6 +22,9 @@ from nodes.sql import keys
 from nodes.sql.fragments import Fragment
 from nodes.sql.schema import TableDef
 
+FIRST_PAUSE_TICKS = 20  # after a rollback, those who have waited for its locks go first
+# The pause after a spill is this many times the ticks that its entry took, plus one. So a busy shard purges slowly.
+PAUSE_FACTOR = 4
 PURGED_KEYS = 1_000  # limits one PurgeRows entry
 
 Prefixes = list[list[Any]]  # the values of keys or key prefixes; an empty prefix stands for the whole table
@@ -36,6 +40,8 @@ class Purger:
         self._state = state
         self._host = host
         self._is_purging = False  # a PurgeSpill is in flight
+        self._proposed_at = 0  # the tick of the last PurgeSpill
+        self._pause_ticks = FIRST_PAUSE_TICKS  # what is left of the current pause
         # These two are by the id of the waiting transaction.
         self._awaited_tables: dict[bytes, tuple[int, Callable[[], None]]] = {}
         self._awaited_rows: dict[bytes, Callable[[], None]] = {}
@@ -74,7 +80,9 @@ class Purger:
         needs: dict[int, Prefixes] = {}
         for fragment in fragments if discarded else ():
             if fragment.ddl is not None:
-                needs |= {id: [[]] for id in fragment.ddl.locked_ids if id in discarded}
+                for new in fragment.ddl.put:
+                    if new.id in discarded and not _takes_all_rows(new, self._state.engine.table(new.id)):
+                        needs[new.id] = [[]]
             elif fragment.sql and not fragment.can_read_snapshot:
                 for id, version in fragment.tables:
                     table = self._state.engine.table(id)
@@ -84,7 +92,7 @@ class Purger:
 
     def _await_table(self, txn: bytes, table: int, callback: Callable[[], None]) -> None:
         self._awaited_tables[txn] = table, callback
-        self._purge(table)
+        self.purge(table)
 
     def cancel(self, txn: bytes) -> None:
         """Ends the wait of a transaction, if it has one."""
@@ -98,25 +106,41 @@ class Purger:
                 self._awaited_rows.pop(entry.txn)()
             return
         self._is_purging = False
+        self._pause_ticks = PAUSE_FACTOR * (self._host.now - self._proposed_at + 1)
+        if not self._state.discarded:
+            self._pause_ticks = FIRST_PAUSE_TICKS
         for txn, (table, _) in list(self._awaited_tables.items()):
             if table in self._state.discarded:
-                self._purge(table)
+                self.purge(table)
             elif txn in self._awaited_tables:  # otherwise an earlier one has just wounded it
                 self._awaited_tables.pop(txn)[1]()
 
     def tick(self) -> None:
-        """Purges one spill.
+        """Purges one spill after each pause."""
+        if not self._state.discarded:
+            return
+        if self._pause_ticks:
+            self._pause_ticks -= 1
+        else:
+            self.purge(next(iter(self._state.discarded)))
 
-        Measured with three nodes on two cores: at full speed, that takes half the time, but the p99 of other users'
-        writes is 800 ms instead of 80.
-        """
-        if self._state.discarded:
-            self._purge(next(iter(self._state.discarded)))
-
-    def _purge(self, table: int) -> None:
+    def purge(self, table: int) -> None:
+        """Proposes to purge one discarded spill of the table, unless such an entry is in flight."""
         if not self._is_purging:
             self._is_purging = True
+            self._proposed_at = self._host.now
             self._host.propose(encode(PurgeSpill(table, next(iter(self._state.discarded[table])))))
+
+
+def _takes_all_rows(new: TableDef, old: TableDef | None) -> bool:
+    """Returns whether the store accepts every row of a table's `old` definition under the `new` one."""
+    if old is None or not {check.expression for check in old.checks} >= {check.expression for check in new.checks}:
+        return False
+    return all(
+        old.columns[position].not_null if position < len(old.columns) else column.missing_value is not None
+        for position, column in enumerate(new.columns)
+        if column.not_null
+    )
 
 
 def _used_prefixes(fragment: Fragment, table: TableDef) -> Prefixes:

@@ -2,8 +2,7 @@
 
 NOWAIT and SKIP LOCKED take a row's lock only if it is free, so they neither queue for it nor abort its holder. SKIP
 LOCKED locks only the rows that it returns, and holds an intention lock that keeps their table from being altered. It
-does wait for an uncommitted schema change. Beyond MAX_ROW_LOCKS it takes the whole table if that is free, and beyond
-twice as many it waits for the table.
+does wait for an uncommitted schema change.
 
 A prepared transaction may already be reported as committed while it still holds its locks here and its rows are not
 visible. So, like a snapshot read, these statements first wait for the transactions that were prepared on their arrival.
@@ -41,9 +40,6 @@ from txstore.protocol import ids
 NOT_AVAILABLE = "not_available"
 HELP = "try again when the other transaction has ended, or without NOWAIT"
 PREPARED_WAIT_TICKS = 10  # half a second
-# This is far above the MAX_LOCKS of lock_planning.py. If one consumer of a job queue locked the whole table, all others
-# would skip every row.
-MAX_ROW_LOCKS = 50_000
 SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
 
 
@@ -107,11 +103,16 @@ class RowLocker:
         """Notes that `txn` has ended. It must be called before the locks of `txn` are released."""
         self._prepared_waits.pop(txn, None)
         self._scans.pop(txn, None)
+        self.note_writes(txn)
+        self.stop_awaiting(txn)
+
+    def note_writes(self, txn: bytes) -> None:
+        """Lets the running searches skip the rows that `txn` may have written, before it releases any locks."""
         if self._scans:
             written = [resource for resource, mode in self._locks.held_by(txn).items() if COARSE[mode] == Mode.X]
+            written += [(table, b"") for table in self._locks.spilled_tables(txn)]
             for changed in self._scans.values():
                 changed.update(written)
-        self.stop_awaiting(txn)
 
     def stop_awaiting(self, txn: bytes) -> None:
         """Notes that `txn` is not prepared any more."""
@@ -210,16 +211,7 @@ class RowLocker:
                 return Evaluation([], [], outdated), []
             if row_locks.wait == WaitPolicy.WAIT:
                 blocking += required
-            elif (
-                required
-                and _skips(fragment)
-                and not row_locks.defers_locks
-                and self._lock_count(active) >= 2 * MAX_ROW_LOCKS
-            ):
-                # The first lock of each row is the intention lock on its table (`_locks_for`).
-                # Locking that whole table bounds the memory.
-                blocking.append((required[0][0], COARSE[MODES[row_locks.mode]]))
-            elif not row_locks.defers_locks and not self._try_lock(active, self._escalated(active, required)):
+            elif not row_locks.defers_locks and not self._try_lock(active, required):
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             evaluation.rows[index] = ShardRows([row[: -row_locks.keys] for row in returned], len(returned))
         return evaluation, blocking
@@ -278,18 +270,6 @@ class RowLocker:
         if self._locks.is_free(active.txn, active.priority, required):
             return True
         return active.is_weak and self._locks.may_pass_queue(active.txn, active.priority, required)
-
-    def _lock_count(self, active: ActiveTxn) -> int:
-        return len(self._locks.held_by(active.txn))
-
-    def _escalated(self, active: ActiveTxn, required: LockList) -> LockList:
-        """Returns a lock on the whole table instead of very many rows, if that is free."""
-        if not required or self._lock_count(active) < MAX_ROW_LOCKS:
-            return required
-        # The last lock is that of a row, and so has the statement's mode.
-        (table, _), mode = required[-1]
-        whole = [((table, b""), COARSE[mode])]
-        return whole if self._locks.is_free(active.txn, active.priority, whole) else required
 
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""

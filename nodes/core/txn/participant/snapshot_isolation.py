@@ -43,9 +43,7 @@ def with_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> F
             raise concurrent_update()
     elif fragment.read_ts:
         state.engine.check_version(table, version, fragment.read_ts)  # an index may be younger than the snapshot
-        # The current rows are cheaper to read than the history behind many spills, if they are the same.
-        if active.txn not in state.spilled or state.watches.last_commit(table) > fragment.read_ts:
-            return _at(fragment.read_ts, active, fragment)
+        return _at(fragment.read_ts, active, fragment)
     return _at(UNCOMMITTED - 1, active, fragment) if state.has_foreign_spills(table, active.txn) else fragment
 
 

@@ -167,7 +167,7 @@ class LeaderReads:
         participant = self.participant
         txns = [txn for txn in (*participant.active, *participant.state.prepared) if self._may_commit_below(txn, ts)]
         held = [participant.locks.held_by(txn) for txn in txns]
-        if sum(map(len, held)) > MAX_REPORTED_LOCKS:
+        if sum(map(len, held)) > MAX_REPORTED_LOCKS or any(map(participant.locks.spilled_tables, txns)):
             return None
         return [(table, key, mode) for locks in held for (table, key), mode in locks.items() if CONFLICT[mode][Mode.S]]
 

@@ -2,18 +2,18 @@
 
 A *row image* describes one changed row, and a *step* is one Execute of the transaction at this shard (steps.py).
 
-A step that leaves too many images in memory takes X on their tables. Before the next step runs, those images go through
-the log as `Spill` entries. The store installs them at once, and hides them from snapshots until the commit. After an
+If a step leaves too many images in memory, they go through the log as `Spill` entries before the next step runs. The
+store installs them at once, and hides them from snapshots until the commit. Their rows stay locked as before. After an
 abort or a rollback to a savepoint, one `DiscardSpills` gives up any number of them, and purging.py cleans up later.
 `UndoSpill` undoes only the newest spill, but leaves nothing behind. A transaction has one entry in flight at a time, so
 other transactions get their turns in between.
 
 A schema change within a transaction is always spilled, after the images of its tables
 (docs/architecture/sql.md#schema-changes). So all images in memory fit the store's definitions, and `UndoSpill` takes a
-change back only after all later spills. A change of privileges locks only definitions (`Change.locked_ids`),
-so others go on writing its tables, and may spill rows.
+change back only after all later spills. A change of privileges locks only definitions (`Change.locked_ids`), so others
+go on writing its tables, and may spill rows.
 
-*Invariants*: a table with spills stays locked until they are committed or given up, also under a new leader. A step
+*Invariants*: spilled rows stay locked until they are committed or given up, also under a new leader. A step
 runs, and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's
 timestamp is drawn under its locks and before the prepare, so it is above all earlier versions and below the commit's.
 See docs/architecture/transactions.md#large-transactions.
@@ -27,20 +27,22 @@ from copy import copy
 from functools import partial
 
 from nodes.core.host import Host
-from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Mode, Resource
+from nodes.core.locks import LockTable, Mode, Resource
 from nodes.core.txn.entries import DiscardSpills, PurgeRows, Spill, UndoSpill, encode
-from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn, LockList
+from nodes.core.txn.messages import Finish
+from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn
 from nodes.core.txn.participant.purging import PURGED_KEYS, Purger
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import TableWrites, Write
 from nodes.sql import keys
 from nodes.sql.images import Image
-from nodes.sql.schema import Change
-from txstore.errors import ErrorInfo
+from nodes.sql.schema import CATALOG_TABLE, UNCOMMITTED, Change, EntryKind
+from txstore.errors import ErrorInfo, SnapshotTooOld
 
-MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
-KEPT_ROWS = 250  # it keeps this many images of the tables that it has locked anyway
+MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it begins to spill
+KEPT_ROWS = 250  # it keeps this many images once it has begun, or has locked a table
 SPILL_ROWS = 1_000  # limits the images in one Spill entry
+MAX_DROPPED_SPILLS = 500  # a rollback purges a new table down to these, because dropping it blocks the event loop
 ROW_BYTES = 1 << 10  # in these limits, a larger row counts as one row for each ROW_BYTES
 
 Batch = list[Image] | Change  # the content of one Spill entry
@@ -76,9 +78,12 @@ class Spiller:
         self.purger = Purger(state, host)
         self._release = release
         self._jobs: dict[bytes, _SpillJob] = {}
-        for txn, spilled in self._state.spilled.items():
-            if txn not in self._state.prepared:
-                self._locks.rebuild(txn, HIGHEST_PRIORITY, [((table, b""), Mode.X) for table in sorted(spilled.tables)])
+        for txn, record in state.prepared.items():
+            if record.spilled_tables:
+                locks.rebuild_spilled(txn, record.spilled_tables)
+        for txn, spilled in state.spilled.items():
+            if txn not in state.prepared:
+                locks.rebuild_spilled(txn, spilled.tables)
                 self.abandon(txn)
 
     @property
@@ -101,18 +106,6 @@ class Spiller:
             return None
         return copy(self._host.refusal)
 
-    def table_locks(self, active: ActiveTxn) -> LockList:
-        """Returns X locks on the tables with the most images, so that the others have at most MAX_BUFFERED_ROWS."""
-        tables = active.writes.tables
-        if _weight(tables.values()) <= MAX_BUFFERED_ROWS:
-            return []
-        held = self._locks.held_by(active.txn)
-        weights = sorted([(_weight([tables[table]]), table) for table in tables if not _holds_exclusive(held, table)])
-        required: LockList = []
-        while sum([weight for weight, _ in weights]) > MAX_BUFFERED_ROWS:
-            required.append(((weights.pop()[1], b""), Mode.X))
-        return required
-
     # -- the beginning of a step
 
     def prepare_step(self, active: ActiveTxn, callback: Callable[[], None]) -> None:
@@ -124,9 +117,12 @@ class Spiller:
         if spills < self._state.spills_of(active.txn):
             self._run_job(active, spills, [], partial(self._on_rolled_back, active, callback))
             return
+        if active.finish == Finish.KEEP_OPEN:
+            self._locks.spill(active.txn, self._state.engine.new_lock_file)
         ddl = base.ddl
-        # Before a schema change, no image of a locked table may stay in memory.
-        batches = self._take_batches(active, min(KEPT_ROWS, SPILL_ROWS) if ddl is None else 0)
+        due = self._largest_tables(active) if ddl is None else self._locked_tables(active)
+        taken = active.writes.take_for_spill(due) if due else []
+        batches: list[Batch] = [batch for writes in taken for batch in _batches(writes)]
         if ddl is not None:
             batches.append(ddl)
         if not batches:
@@ -169,21 +165,40 @@ class Spiller:
         active.transition(ActiveState.SPILLING)
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
-    def _take_batches(self, active: ActiveTxn, kept_rows: int) -> list[Batch]:
-        """Takes the images of the tables that the transaction has locked, if they exceed `kept_rows`."""
-        tables = active.writes.tables
-        if _weight(tables.values()) <= kept_rows:
-            return []
+    def _locked_tables(self, active: ActiveTxn) -> list[int]:
+        """Returns the tables with images that it has locked whole. None of these may stay at a schema change."""
         held = self._locks.held_by(active.txn)
-        due = [table for table in tables if _holds_exclusive(held, table)]
-        if _weight([tables[table] for table in due]) <= kept_rows:
+        return [table for table in active.writes.tables if _holds_exclusive(held, table)]
+
+    def _largest_tables(self, active: ActiveTxn) -> list[int]:
+        """Returns the tables with the most images, so that the others have few enough to stay in memory."""
+        tables = active.writes.tables
+        kept_rows = min(KEPT_ROWS, SPILL_ROWS)
+        remaining = _weight(tables.values())
+        if remaining <= kept_rows:
             return []
-        return [batch for writes in active.writes.take_for_spill(due) for batch in _batches(writes)]
+        # A scan under a table lock would have to restore all images in each step.
+        is_early = active.txn in self._state.spilled or bool(self._locked_tables(active))
+        if remaining <= MAX_BUFFERED_ROWS and not is_early:
+            return []
+        due: list[int] = []
+        for weight, table in sorted([(_weight([tables[table]]), table) for table in tables], reverse=True):
+            entry = self._state.engine.table(table)
+            # The leader reads the rows of sequences and of the catalog in ways of its own.
+            if (
+                remaining > kept_rows
+                and entry is not None
+                and entry.kind != EntryKind.SEQUENCE
+                and table != CATALOG_TABLE
+            ):
+                due.append(table)
+                remaining -= weight
+        return due
 
     # -- the end of a transaction
 
-    def abandon(self, txn: bytes) -> list[Resource]:
-        """Starts to give up the spills of a transaction that has ended. Returns the locks that it keeps until then."""
+    def abandon(self, txn: bytes) -> bool:
+        """Starts to give up the spills of a transaction that has ended. Returns whether it has any."""
         self.purger.cancel(txn)
         job = self._jobs.get(txn)
         if job is not None:
@@ -192,9 +207,7 @@ class Spiller:
             job.callback = None
         elif txn in self._state.spilled:
             self._start(txn, _SpillJob(0, [], None))
-        else:
-            return []
-        return [resource for resource, mode in self._locks.held_by(txn).items() if mode == Mode.X and not resource[1]]
+        return txn in self._jobs
 
     def step_down(self) -> None:
         self._jobs.clear()
@@ -203,7 +216,7 @@ class Spiller:
 
     def resume(self) -> None:
         """Continues the jobs whose entries are applied."""
-        if self._state.has_unwritten_ddl:
+        if not self._jobs or self._state.has_unwritten_ddl:
             return
         for txn, job in list(self._jobs.items()):
             if self._state.spills_of(txn) == job.target_count:
@@ -216,7 +229,10 @@ class Spiller:
     def _advance(self, txn: bytes, job: _SpillJob) -> None:
         """Proposes the job's next entry, or ends the job if none is left."""
         count = self._state.spills_of(txn)
-        if count > job.base_count:
+        if count > job.base_count and count in self._state.spilled[txn].ddl and (table := self._large_new_table(txn)):
+            job.target_count = count  # so `resume` comes back here
+            self.purger.purge(table)
+        elif count > job.base_count:
             # A schema change is undone alone. So is a single spill of rows, which takes little time.
             kept = job.target_count = min(count - 1, max(job.base_count, max(self._state.spilled[txn].ddl, default=0)))
             self._host.propose(encode(UndoSpill(txn, count) if kept == count - 1 else DiscardSpills(txn, kept)))
@@ -229,6 +245,17 @@ class Spiller:
                 self._release(txn)
             else:
                 job.callback()
+
+    def _large_new_table(self, txn: bytes) -> int:
+        """Returns the id of a table that `txn` has created, and that has too many rows to remove it at once, or 0."""
+        for table, spills in self._state.discarded.items():
+            entry = self._state.engine.table(table)
+            if len(spills) > MAX_DROPPED_SPILLS and table in self._state.spilled[txn].tables and entry is not None:
+                try:
+                    self._state.engine.check_version(table, entry.version, UNCOMMITTED - 1)
+                except SnapshotTooOld:
+                    return table
+        return 0
 
     def _spill(self, txn: bytes, number: int, batch: Batch, ts: int) -> None:
         if txn in self._jobs:  # otherwise this leadership is over

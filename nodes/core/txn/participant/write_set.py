@@ -22,6 +22,8 @@ from nodes.sql.fragments import Fragment
 from nodes.sql.images import Image
 from nodes.sql.schema import Change, TableDef
 
+MAX_COMPARED_SAVEPOINTS = 4  # see `_release`
+
 
 class Write:
     """Holds a row image with its `size` in bytes, and its `path` in the lock tree: the encoded prefixes of its key, and
@@ -236,11 +238,13 @@ class WriteSet:
         """Merges the undo log of a `savepoint` that is forgotten into that of the `earlier` one, whose own entries win.
 
         A key that had no write at the earlier savepoint, and has none now, needs no entry. That is only certain if no
-        later savepoint has changes, so it is checked only for the last one before the `base`.
+        later savepoint has changed it, which is checked only if these are few.
         """
-        is_last_change = savepoint is self._savepoints[-2]
+        newest = self._savepoints[-MAX_COMPARED_SAVEPOINTS:]
+        later = newest[newest.index(savepoint) + 1 :] if savepoint in newest else None
         for resource, write in savepoint.undo.items():
-            if earlier.undo.setdefault(resource, write) is None and is_last_change:
+            if earlier.undo.setdefault(resource, write) is None and later is not None:
                 table = self.tables.get(resource[0])
-                if table is None or resource[1] not in table.by_key:
+                is_written = table is not None and resource[1] in table.by_key
+                if not is_written and not any(resource in each.undo for each in later):
                     del earlier.undo[resource]

@@ -23,7 +23,9 @@ from txstore.protocol.requests import SPOOLED, Request, Statement
 from txstore.protocol.workload import RequestState
 
 LIMITS = (
-    "nodes.core.txn.participant.row_locks:MAX_ROW_LOCKS=220",
+    "nodes.core.locks:MAX_LOCKS=60",
+    "nodes.core.txn.participant.spilling:MAX_BUFFERED_ROWS=100",
+    "nodes.core.txn.participant.spilling:KEPT_ROWS=20",
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
     "nodes.postgres.execution.results:SPOOL_ROWS=150",
     "nodes.postgres.execution.evaluation:MAX_CHANGED_ROWS=150",
@@ -192,20 +194,29 @@ def test_a_large_skip_locked_with_a_small_cascade_waits_for_nobody(server, conne
     connection.execute("DROP TABLE job")
 
 
-@pytest.mark.long
-def test_skip_locked_takes_a_bounded_number_of_row_locks(server, connection):
-    connection.execute("CREATE TABLE queue (id int PRIMARY KEY)")
-    connection.execute("INSERT INTO queue SELECT generate_series(1, 1200)")
-    sql = "SELECT id FROM queue FOR UPDATE SKIP LOCKED"
-    with server.connect() as other, other.transaction():
-        other.execute("SELECT id FROM queue WHERE id = 1 FOR UPDATE")
-        connection.execute("SET lock_timeout = 100")
-        with pytest.raises(psycopg.errors.LockNotAvailable):
-            connection.execute(sql)
-    server.cluster.wait_unlocked()
-    with server.cluster.operator() as operator, connection.transaction():
-        assert len(connection.execute(sql).fetchall()) == 1200
-        assert max(each.count for each in from_all_nodes(operator.running).locks) < 300
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE queue SET n = -n WHERE id <= 1100",
+        "SELECT id FROM queue WHERE id <= 1100 FOR UPDATE",
+        long("SELECT id FROM queue WHERE id <= 1100 FOR UPDATE SKIP LOCKED"),
+    ],
+)
+def test_a_large_statement_blocks_only_its_rows_with_few_locks_in_memory(server, connection, sql):
+    connection.execute("CREATE TABLE queue (id int PRIMARY KEY, n int UNIQUE)")
+    connection.execute("INSERT INTO queue SELECT n, n FROM generate_series(1, 1200) AS n")
+    with server.connect() as other, server.cluster.operator() as operator:
+        with connection.transaction(force_rollback=True):
+            assert connection.execute(sql).rowcount == 1100
+            connection.execute("SELECT FROM queue WHERE id <= 12 FOR KEY SHARE")  # locks spill before the next step
+            assert max(each.count for each in from_all_nodes(operator.running).locks) < 100
+            other.execute("INSERT INTO queue VALUES (0, 0)")
+            assert other.execute("DELETE FROM queue WHERE n = 1200").rowcount == 1
+            with pytest.raises(psycopg.errors.LockNotAvailable):
+                other.execute("SELECT FROM queue WHERE id = 500 FOR SHARE NOWAIT")
+        assert other.execute("DELETE FROM queue WHERE id = 500 RETURNING n").fetchall() == [(500,)]
+        assert other.execute("SELECT count(*) FROM queue WHERE n = id").fetchall() == [(1199,)]
+    connection.execute("DROP TABLE queue")
 
 
 def test_a_query_of_the_catalogs_and_a_batch_of_writes_return_results_of_several_pages(both):

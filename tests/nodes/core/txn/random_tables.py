@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections import Counter
 from itertools import product
 from typing import NamedTuple
 
@@ -54,7 +53,7 @@ class RandomTable:
         found = self.engine.evaluate([fragment])
         images = [(image.old_key, image.row) for image in found.images]
         result = repr(found.error or (without_estimates(found.rows), images))
-        planned = dict(locks_to_acquire({}, planned_modes(fragment), {}))
+        planned = dict(locks_to_acquire({}, planned_modes(fragment)))
         return StatementResult(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
 
     def _snapshot(self, fragment: Fragment) -> str:
@@ -67,9 +66,7 @@ class RandomTable:
 
     def locked(self, planned: HeldLocks, images: list[Image]) -> HeldLocks:
         held = dict(planned)
-        for resource, mode in locks_to_acquire(
-            held, image_locks(self.engine, held, images), Counter(table for table, _ in held)
-        ):
+        for resource, mode in locks_to_acquire(held, image_locks(self.engine, held, images)):
             held[resource] = JOIN[held.get(resource, mode)][mode]
         return held
 
@@ -81,7 +78,7 @@ class RandomTable:
             return {}
         self.ts += 1
         apply(self.engine, found.images, self.ts)
-        return self.locked(dict(locks_to_acquire({}, planned_modes(fragment), {})), found.images)
+        return self.locked(dict(locks_to_acquire({}, planned_modes(fragment))), found.images)
 
     def writes(self) -> list[str]:
         """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""

@@ -45,5 +45,5 @@ class SpillingShard(ShardReplica):
 def assert_undone(shard: SpillingShard) -> None:
     shard.undo()
     assert (rows_now(shard.engine), history(shard.engine)) == ([[*row, 10] for row in BEFORE], [])
-    assert (shard.engine.spilled(), shard.locks.held_by(TXN)) == ({}, {})
+    assert (shard.engine.spilled(), shard.locks.held_by(TXN), shard.locks.spilled_tables(TXN)) == ({}, {}, [])
     assert not list(shard.engine._main.execute("SELECT 1 FROM engine_hidden UNION SELECT 1 FROM engine_spills"))

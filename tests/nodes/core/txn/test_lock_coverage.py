@@ -13,7 +13,6 @@ import pytest
 
 from nodes.core.locks import CONFLICT
 from nodes.core.txn.messages import SnapshotRead, SnapshotRefused, SnapshotRows
-from nodes.core.txn.participant import lock_planning
 from nodes.sql import binding
 from tests.nodes.core.txn.fakes import GATEWAY_NODE, new_id
 from tests.nodes.core.txn.random_tables import HeldLocks, RandomTable
@@ -54,7 +53,6 @@ def test_every_write_that_changes_an_answer_conflicts_with_its_locks(
     monkeypatch: pytest.MonkeyPatch, seed: int, resources: int, tables: int
 ) -> None:
     monkeypatch.setattr(binding, "MAX_LOCKED_KEYS", resources)
-    monkeypatch.setattr(lock_planning, "MAX_LOCKS", resources)
     rng = random.Random(seed)
     changed = free = 0
     for number in range(tables):

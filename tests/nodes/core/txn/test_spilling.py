@@ -21,7 +21,7 @@ from nodes.core.txn.participant.state import WriteBuffer
 from nodes.sql.fragments import Fragment
 from nodes.sql.images import Image
 from nodes.sql.locks import Lock
-from tests.nodes.core.txn.fakes import execute, select, step_of, update
+from tests.nodes.core.txn.fakes import execute, row, select, step_of, update
 from tests.nodes.core.txn.spilling_shard import BEFORE, OLDER, TABLE, TXN, YOUNGER, SpillingShard, assert_undone
 from tests.nodes.storage.bank import history, rows_at
 from txstore.errors import ReplicaStopped, Unavailable
@@ -129,9 +129,9 @@ def test_a_spill_that_is_in_flight_at_the_deadline_keeps_its_lock_and_is_undone(
     shard.step(1, inserts(3, 4, 5))
     shard.receive(step_of(TXN, 2, select(1)))
     shard.advance(200)
-    assert ([each.cause for each in shard.host.take_sent(Refused)], shard.locks.held_by(TXN)) == (
+    assert ([each.cause for each in shard.host.take_sent(Refused)], shard.locks.held_by(TXN)[2, row(3)]) == (
         [RefusalCause.TIMED_OUT],
-        {TABLE: Mode.X},
+        Mode.X,
     )
     shard.drain()
     assert_undone(shard)

@@ -74,7 +74,7 @@ class ShardPair:
         digest = self.digest(self.ts)
         self.ts += 1
         self.send(Outcome(txn, commit, self.ts if commit else 0, "c1"))
-        for _ in range(self.rng.choice((0, 0, 2))):  # the next transactions mostly meet the discarded rows
+        for _ in range(self.rng.choice((0, 0, 30))):  # the next transactions mostly meet the discarded rows
             self.shards[0].advance(1)
             self.shards[0].apply()
         assert self.digest(closed) == digest

@@ -1,0 +1,271 @@
+"""A bulk write blocks only its own rows, and its rollback frees them at once.
+
+The limits are tiny, so a few dozen rows on a shard spill, and so do their locks.
+See docs/architecture/transactions.md#large-transactions.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from nodes.core import locks
+from nodes.core.txn.participant import purging, spilling
+from nodes.core.txn.participant.purging import Purger
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.gateway.execution import gathering
+from tests.sim.env.timeline import SECOND
+from tests.sim.family import Family
+from tests.sim.scripting import SqlTransaction, until
+from tests.support.tiers import long
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.messages import TxnOp
+from txstore.protocol.requests import Isolation
+
+pytestmark = pytest.mark.slow
+
+MAX_LOCKS = 8
+ROWS = 200
+PURGER_TICK = Purger.tick
+CONTENTS = "SELECT id, code, n FROM big ORDER BY id"
+BACKFILL = "UPDATE big SET n = n + 1, code = -code WHERE id <= 150"
+
+
+class Bulk(Family):
+    """Has the table `big`, in which id, code and n are equal."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows("CREATE TABLE big (id INT PRIMARY KEY, code INT UNIQUE, n INT, parent INT REFERENCES t)")
+        self.rows("CREATE INDEX ON big (n)")
+        self.rows(f"INSERT INTO big SELECT g, g, g, 3 FROM generate_series(1, {ROWS}) g")
+
+    def leaders(self) -> list[Any]:
+        machines = [group.machine for driver in self.simulation.cluster.drivers() for group in driver.groups.values()]
+        return [machine for machine in machines if isinstance(machine, Shard) and machine.leadership is not None]
+
+    def discarded(self) -> int:
+        return sum(len(spills) for leader in self.leaders() for spills in leader.state.discarded.values())
+
+    def locks_in_memory(self) -> int:
+        return max(leader.leadership.participant.locks.count_locked() for leader in self.leaders())
+
+    def has_done(self, sql: str) -> SqlTransaction:
+        """Returns a transaction that has run the statement, and has spilled all that it can."""
+        (txn,) = self.transactions(1)
+        txn.rows(sql)
+        txn.rows("SELECT count(*) FROM big")
+        return txn
+
+    def roll_back_to(self, txn: SqlTransaction) -> None:
+        """Goes back to the savepoint and releases the later locks, as an SQL session does."""
+        txn.call(TxnOp.ROLLBACK_TO)
+        for driver in self.simulation.cluster.drivers():
+            if (held := driver.gateway.interactive.open.get(ids.from_text(txn.id))) is not None:
+                held.release_since("s", [], txn.responses.append)
+                driver.wake()
+        assert txn.response() == []
+
+    def tries(self, sql: str) -> Any:
+        """Runs a statement in a transaction of its own. Returns its rows, or the sqlstate if it fails or waits."""
+        other = self.transactions(2)[1]
+        other.start(sql, lock_timeout_ms=200)
+        if isinstance(response := other.response(), StoreError):
+            other.call(TxnOp.ROLLBACK)
+            return response.info.sqlstate
+        other.responses.append(response)
+        rows = other.result()
+        other.commit()
+        return rows
+
+
+@contextmanager
+def bulk(purges: bool = False) -> Iterator[Bulk]:
+    """Unless it `purges`, discarded rows stay until a statement needs them gone."""
+    stage = Bulk()
+    with (
+        closing(stage.simulation.cluster),
+        patch.multiple(spilling, MAX_BUFFERED_ROWS=8, SPILL_ROWS=4),
+        patch.object(locks, "MAX_LOCKS", MAX_LOCKS),
+        patch.object(gathering, "PAGE_ROWS", 10),
+        patch.object(purging, "PAUSE_FACTOR", 0),
+        patch.object(Purger, "tick", PURGER_TICK if purges else lambda self: None),
+    ):
+        yield stage
+
+
+@pytest.mark.parametrize(
+    ("sql", "contested"),
+    [
+        (BACKFILL, "INSERT INTO big VALUES (900, -7)"),
+        ("DELETE FROM big WHERE id <= 150", "INSERT INTO big VALUES (7)"),
+        ("INSERT INTO big SELECT g, g, 7, 3 FROM generate_series(301, 450) g", "DELETE FROM t WHERE id = 3"),
+        ("SELECT id FROM big WHERE id <= 150 FOR UPDATE", "SELECT FROM big WHERE id = 7 FOR SHARE"),
+    ],
+)
+def test_a_bulk_statement_blocks_only_its_own_rows(sql: str, contested: str) -> None:
+    with bulk() as stage:
+        txn = stage.has_done(sql)
+        txn.rows("SELECT FROM big WHERE id <= 12 FOR KEY SHARE")  # a shard spills locks before its next step
+        assert stage.locks_in_memory() <= 3 * MAX_LOCKS
+        assert stage.tries("INSERT INTO big VALUES (1000, 1000, 7, 3) RETURNING id") == [[1000]]
+        assert stage.tries("UPDATE big SET n = 7, code = 999 WHERE n = 190 RETURNING id") == [[190]]
+        assert stage.tries("DELETE FROM big WHERE id = 191 RETURNING n") == [[191]]
+        assert stage.tries("SELECT count(*) FROM big WHERE id <= 150 AND n = id AND code = id") == [[150]]
+        assert stage.tries(contested) == "55P03"
+        assert txn.rows("SELECT id FROM big WHERE code >= 999 ORDER BY 1") == [[190], [1000]]
+        txn.commit()
+        assert stage.rows("SELECT id FROM big WHERE n = 7 AND id BETWEEN 151 AND 200") == [[190]]
+
+
+def test_skip_locked_passes_the_spilled_rows_and_never_returns_a_discarded_version() -> None:
+    take = "SELECT id, n FROM big ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
+    with bulk() as stage:
+        txn = stage.has_done(BACKFILL)
+        assert stage.tries(take) == [[151, 151]]
+        txn.call(TxnOp.ROLLBACK)
+        until(stage.simulation, lambda: not stage.locks_in_memory())
+        assert stage.tries(take) == [[1, 1]]
+
+
+def test_a_serializable_search_waits_for_spilled_rows() -> None:
+    with bulk() as stage:
+        txn = stage.has_done("DELETE FROM big WHERE id <= 150")
+        reader = stage.transactions(2, Isolation.SERIALIZABLE)[1]
+        reader.blocked("SELECT n FROM big WHERE id = 7")
+        txn.commit()
+        assert reader.result() == []
+
+
+@pytest.mark.parametrize("to_savepoint", [False, True])
+def test_a_rollback_frees_its_rows_before_they_are_purged(to_savepoint: bool) -> None:
+    with bulk() as stage:
+        before = stage.rows(CONTENTS)
+        (txn,) = stage.transactions(1)
+        txn.call(TxnOp.SAVEPOINT)
+        txn.rows(BACKFILL)
+        txn.rows("DELETE FROM big WHERE id > 150")
+        if to_savepoint:
+            stage.roll_back_to(txn)
+        else:
+            txn.call(TxnOp.ROLLBACK)
+        assert stage.tries("UPDATE big SET n = n + 1000 WHERE id = 7 RETURNING code, n") == [[7, 1007]]
+        assert stage.tries("INSERT INTO big VALUES (900, -8, 900) RETURNING id") == [[900]]
+        assert stage.tries("INSERT INTO big VALUES (901, 9)") == "23505"
+        assert stage.tries("INSERT INTO big VALUES (160)") == "23505"
+        before[6][2] = 1007
+        reader = stage.transactions(2, Isolation.SERIALIZABLE)[1]
+        assert reader.rows(CONTENTS) == stage.rows(CONTENTS) == [*before, [900, -8, 900]]
+        assert stage.discarded() > 20
+
+
+def test_a_rolled_back_migration_frees_its_table_before_its_rows_are_purged() -> None:
+    with bulk() as stage:
+        txn = stage.has_done("ALTER TABLE big ADD filled INT")
+        txn.rows("UPDATE big SET filled = 5")
+        txn.call(TxnOp.ROLLBACK)
+        assert stage.tries("UPDATE big SET n = 0 WHERE id = 7 RETURNING *") == [[7, 7, 0, 3]]
+        txn = stage.has_done("ALTER TABLE big ADD undone INT DEFAULT 6")
+        txn.rows("UPDATE big SET n = 0 WHERE id = 8")  # this purges a row while the column exists
+        txn.call(TxnOp.ROLLBACK)
+        stage.rows("ALTER TABLE big ADD fresh INT")
+        assert stage.discarded() > 20
+        assert stage.rows("SELECT count(*), count(fresh), sum(id - n) FROM big") == [[ROWS, 0, 7]]
+
+
+def test_a_new_constraint_waits_for_the_purge_and_a_drop_does_not() -> None:
+    with bulk() as stage:
+        stage.has_done("DELETE FROM big").call(TxnOp.ROLLBACK)
+        stage.rows("ALTER TABLE big ADD CHECK (n > 100) NOT VALID")
+        assert stage.rows("UPDATE big SET n = 101 WHERE id = 7 RETURNING code") == [[7]]
+        assert stage.rows("SELECT count(*) FROM big") == [[ROWS]]
+        stage.has_done("DELETE FROM big").call(TxnOp.ROLLBACK)
+        stage.rows("DROP TABLE big")
+        assert stage.discarded() > 20
+        with patch.object(Purger, "tick", PURGER_TICK):
+            until(stage.simulation, lambda: not stage.discarded())
+
+
+def test_a_large_new_table_is_purged_before_a_rollback_drops_it() -> None:
+    with bulk() as stage, patch.object(spilling, "MAX_DROPPED_SPILLS", 2):
+        stage.has_done("CREATE TABLE copy AS TABLE big").call(TxnOp.ROLLBACK)
+        until(stage.simulation, lambda: not stage.locks_in_memory())
+        assert 0 < stage.discarded() <= 2 * len(stage.leaders())
+        stage.rows("CREATE TABLE copy (id INT)")
+
+
+def test_a_backfill_takes_a_changed_row_as_it_is_now_without_starting_over() -> None:
+    with bulk() as stage:
+        txn, other = stage.transactions(2)
+        other.rows("UPDATE big SET n = 5000 WHERE id = 200")
+        txn.start("UPDATE big SET n = n + 1")
+        until(stage.simulation, lambda: any(each.leadership.participant.is_awaited for each in stage.leaders()))
+        other.rows("INSERT INTO big VALUES (1000, 1000, 0)")
+        other.commit()
+        txn.result()
+        txn.commit()
+        assert stage.rows("SELECT n FROM big WHERE id >= 199 ORDER BY id") == [[200], [5001], [0]]
+
+
+def test_the_purge_goes_on_after_all_nodes_have_crashed() -> None:
+    with bulk(purges=True) as stage:
+        before = stage.rows(CONTENTS)
+        stage.has_done(BACKFILL).call(TxnOp.ROLLBACK)
+        until(stage.simulation, stage.discarded)
+        cluster = stage.simulation.cluster
+        for number in cluster.nodes:
+            cluster.crash(number)
+        for number in cluster.nodes:
+            cluster.start(number)
+        cluster.run(3 * SECOND)
+        until(stage.simulation, lambda: not stage.discarded())
+        assert stage.rows(CONTENTS) == before
+
+
+@pytest.mark.parametrize("seed", [0, *map(long, range(1, 12))])
+def test_two_bulk_writers_with_savepoints_share_a_table(seed: int) -> None:
+    """Each writes its own half. A model in memory says what it, the other one and a snapshot must see."""
+    rng = random.Random(seed)
+    with bulk(purges=seed % 2 == 1) as stage:
+        committed = {id: id for id in range(1, ROWS + 1)}
+        txns = stage.transactions(2)
+        changes: list[dict[int, int | None]] = [{}, {}]
+        saved: list[dict[int, int | None] | None] = [None, None]
+        for _ in range(25):
+            side = rng.randrange(2)
+            seen = {id: n for id, n in (committed | changes[side]).items() if n is not None}
+            first = rng.randint(1, ROWS - 120)
+            own = [id for id in range(first, first + 120) if id % 2 == side]
+            where = f"id % 2 = {side} AND id BETWEEN {first} AND {first + 119}"
+            action = rng.choice(("update", "update", "delete", "insert", "save", "back", "commit", "rollback"))
+            if action == "update":
+                txns[side].rows(f"UPDATE big SET n = n + 1000 WHERE {where}")
+                changes[side] |= {id: seen[id] + 1000 for id in own if id in seen}
+            elif action == "delete":
+                txns[side].rows(f"DELETE FROM big WHERE {where}")
+                changes[side] |= dict.fromkeys(own)
+            elif action == "insert":
+                rows = f"SELECT id, id, 0 FROM generate_series(1, {ROWS}) id WHERE {where}"
+                txns[side].rows(f"INSERT INTO big {rows} ON CONFLICT DO NOTHING")
+                changes[side] |= {id: 0 for id in own if id not in seen}
+            elif action == "save":
+                txns[side].call(TxnOp.SAVEPOINT)
+                saved[side] = dict(changes[side])
+            elif action == "back" and (earlier := saved[side]) is not None:
+                stage.roll_back_to(txns[side])
+                changes[side] = dict(earlier)
+            elif action != "back":
+                txns[side].call(TxnOp.COMMIT if action == "commit" else TxnOp.ROLLBACK)
+                committed = seen if action == "commit" else committed
+                txns[side] = stage.transactions(2)[side]
+                changes[side] = {}
+                saved[side] = None
+            expected = {id: n for id, n in (committed | changes[side]).items() if n is not None}
+            assert dict(txns[side].rows("SELECT id, n FROM big")) == expected
+            assert dict(stage.rows("SELECT id, n FROM big WHERE n >= 0")) == committed
