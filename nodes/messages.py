@@ -283,6 +283,15 @@ class NodeHeartbeat(msgspec.Struct, array_like=True, tag=271):
     claims: bytes
 
 
+class BusyNotice(msgspec.Struct, array_like=True, tag=279):
+    """Stands for the heartbeats and replies of a node whose ticks are overdue (nodes/replicas/liveness.py). It has the
+    codes of the groups that the sender `leads`, and of those in which it `follows` the receiver.
+    """
+
+    leads: list[int]
+    follows: list[int]
+
+
 class DiskNotice(msgspec.Struct, array_like=True, frozen=True, tag=272):
     """Tells a peer why the sender's disk has no room for new rows, or that it has room again if `problem` is "".
 
@@ -455,6 +464,7 @@ NodeMessage = (
     | NodeReport
     | AnnouncementsRequest
     | NodeHeartbeat
+    | BusyNotice
     | DiskNotice
     | NewestCommit
     | NodeRpc

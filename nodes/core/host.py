@@ -83,6 +83,11 @@ class Host(Protocol):
     def to_leader(self, group: str, message: Any) -> None:
         """Sends a message to the group's presumed leader, or drops it if no leader is known."""
 
+    def has_heard_from(self, node: int, ticks: int) -> bool:
+        """Returns whether any message of `node` has come within `ticks`, and its connection has not broken since. A
+        busy node keeps sending some (nodes/replicas/liveness.py).
+        """
+
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         """Runs `job` in a thread, and calls `callback(result, error)` on the event loop."""
 

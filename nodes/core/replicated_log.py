@@ -147,6 +147,10 @@ class ReplicatedLog(ABC):
     def on_peer_lost(self, peer: int) -> None:
         """Reports a broken connection. This is only a hint, which may shorten the election timeout."""
 
+    @abstractmethod
+    def on_contact(self, peer: int, ago_ticks: int) -> None:
+        """Learns that `peer` still led or followed this replica `ago_ticks` ago. This only moves timers."""
+
     # -- requests
     @abstractmethod
     def propose(self, data: bytes, epoch: int) -> int:

@@ -52,6 +52,7 @@ from nodes.messages import (
     GATEWAY_CODE,
     LOG_MESSAGES,
     AnnouncementsRequest,
+    BusyNotice,
     DiskNotice,
     MembersAnnouncement,
     NewestCommit,
@@ -68,6 +69,7 @@ from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.gossip import Gossip
 from nodes.replicas.group import Group
 from nodes.replicas.interfaces import Replica
+from nodes.replicas.liveness import Liveness
 from nodes.replicas.loader import ReplicaLoader, with_child_base
 from nodes.replicas.outages import OutageDetector
 from nodes.replicas.outbox import Outbox
@@ -87,6 +89,7 @@ from txstore.protocol.ids import node_name
 REPEAT_TIMESTAMP_TICKS = 6  # an unanswered request to the oracle is sent again after this long
 MAX_ROUNDS = 64  # of local deliveries and drains in one turn
 MAX_HOLD_MS = 2  # a turn that ends later than this after it became due does not hold its output back
+PROGRESS_MESSAGES = 8  # the clock is read once for this many messages, to see whether a tick is overdue
 MAX_EARLY_MESSAGES = 1_000  # these wait for a replica that is about to start
 
 
@@ -140,6 +143,7 @@ class Driver:
         self.loader = ReplicaLoader(self)
         self._timing = timing or timing_for(self.constants.election_timeout_ms)
         self.quiescence = Quiescence(self, self._timing)
+        self.liveness = Liveness(self, self.quiescence)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us, lambda database: self.catalog.namespace_for(database))
         self.counts: RequestCounters = RequestCounters()
@@ -158,6 +162,7 @@ class Driver:
         self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order; they add themselves
         self.outbox = Outbox(self.node, self.journal, self.network, self.wake)
         self._task_users: dict[object, int] = {}  # the user of each of the gateway's tasks for the workers
+        self._delivered = 0  # counts the messages
         self._is_turn_due = False
         self._turn_due_ms = 0  # the monotonic time at which the turn became due
         self._is_output_held = False  # the last turn has left its messages and records to the next
@@ -359,11 +364,17 @@ class Driver:
 
     def receive(self, peer: int, items: list[tuple[int, Any]]) -> None:
         """Delivers the messages of one frame from a peer. Each item is (group code, message)."""
+        self.liveness.heard_at[peer] = self.now
         for code, message in items:
             self._deliver(peer, code, message)
         self.wake()
 
+    def on_progress(self) -> None:
+        """Shows the other nodes that this node is alive, if its work has held up a tick."""
+        self.liveness.on_progress()
+
     def on_peer_lost(self, peer: int) -> None:
+        self.liveness.on_peer_lost(peer)
         self.router.on_peer_lost(peer)
         self.quiescence.on_peer_lost(peer)
         for group in self.groups.values():
@@ -373,12 +384,14 @@ class Driver:
 
     def tick(self) -> None:
         """Advances the time by one tick, for the replicas that are awake, the gateway and the background jobs."""
+        self.liveness.tick()
         self.quiescence.before_tick()
         self.now += 1
         self.copy_limit.tick()
         clock_ms = self.clock.read_ms()
         self.counts.roll(self.env.monotonic_ms())
         for group in self.awake_groups():
+            self.on_progress()
             if not group.stopped:
                 try:
                     group.tick(clock_ms)
@@ -490,6 +503,9 @@ class Driver:
 
     def _deliver(self, sender: int, code: int, message: Any) -> None:
         """Passes a message to the gateway, to a job of the node, or to the replica of the group with this `code`."""
+        self._delivered += 1
+        if self._delivered % PROGRESS_MESSAGES == 0:
+            self.on_progress()
         if code == GATEWAY_CODE:
             if type(message) is ClosedTimestampResponse:
                 self.recovery_points.on_closed(message)
@@ -505,6 +521,9 @@ class Driver:
             return
         if type(message) is NodeHeartbeat:
             self.quiescence.on_heartbeat(sender, message)
+            return
+        if type(message) is BusyNotice:
+            self.liveness.on_notice(sender, message)
             return
         if type(message) is DiskNotice:
             self.disk.on_notice(sender, message)

@@ -48,6 +48,7 @@ from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.elections import ElectionReporter
 from nodes.replicas.handover import HandoverRequests
 from nodes.replicas.interfaces import LocalNode
+from nodes.replicas.liveness import Liveness
 from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.placement import Placement
 from nodes.replicas.quiescence import Quiescence
@@ -61,6 +62,7 @@ FOLLOWER_BATCH = 64  # a follower that has collected this many entries applies t
 # at a time, with heartbeats in between.
 LARGE_ENTRY_BYTES = 4 << 20
 PAUSE_TICKS = 3  # the pause after such an entry
+PROGRESS_BYTES = 4 << 10  # applying more takes long enough to look whether a tick is overdue (liveness.py)
 APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it applies it
 
 
@@ -74,6 +76,7 @@ class GroupOwner(LocalNode, Protocol):
     trace: TraceRecorder
     disk: DiskMonitor
     quiescence: Quiescence
+    liveness: Liveness
     loader: ReplicaLoader
     balancer: Balancer
     gateway: Gateway
@@ -84,6 +87,7 @@ class GroupOwner(LocalNode, Protocol):
     def placement(self) -> Placement: ...
     def build_machine(self, group: Group) -> None: ...
     def drain(self, group: Group) -> None: ...
+    def on_progress(self) -> None: ...
 
 
 class Group:
@@ -222,6 +226,9 @@ class Group:
 
     def to_leader(self, group: str, message: Any) -> None:
         self.driver.to_leader(group, message)
+
+    def has_heard_from(self, node: int, ticks: int) -> bool:
+        return self.driver.liveness.has_heard_from(node, ticks)
 
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         self.driver.in_thread(job, callback)
@@ -581,7 +588,10 @@ class Group:
                 self._adopt_members(Configuration(entry.slot, decode_members(entry.data)))
         self.applied_slot = entries[-1].slot
         self.applied_at = self.now
-        self.grown_bytes += sum([len(entry.data) for entry in entries])
+        size = sum([len(entry.data) for entry in entries])
+        self.grown_bytes += size
+        if size > PROGRESS_BYTES:
+            self.driver.on_progress()
         if self.log.is_leader and any(entry.epoch == self.log.epoch for entry in entries):
             self._ready_epoch = self.log.epoch
         self._serve()

@@ -122,6 +122,12 @@ class Quiescence:
         peer.received_at = self._driver.now
         peer.is_live = True
 
+    def on_busy(self, node: int) -> None:
+        """Lets the last claims of a peer stand, because it is only too busy to repeat them (liveness.py)."""
+        peer = self._peers[node]
+        if peer.is_live:
+            peer.received_at = self._driver.now
+
     def on_peer_lost(self, node: int) -> None:
         peer = self._peers[node]
         self._wake_all(peer.expected)

@@ -16,6 +16,7 @@ import os
 import secrets
 import signal
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime
@@ -72,6 +73,7 @@ from nodes.storage.journal import Journal
 from nodes.storage.reserve import DiskReserve
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.stores import SqliteStores
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.helpers import HelperWatch
@@ -108,6 +110,7 @@ class Node:
         self.node_id = config.node
         self.driver: Driver | None = None
         self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
         self._env = SystemEnvironment(self._loop, fork_server)
         self._fork_server = fork_server
         self._helpers = HelperWatch(fork_server.pid)
@@ -130,7 +133,7 @@ class Node:
             FileSystem().sync_directory(config.data)
         self._revocations = Revocations(config.revoked_file)
         self._reserve = DiskReserve(config.data)
-        self._stores = SqliteStores(config.data / "engines", open_store)
+        self._stores = SqliteStores(config.data / "engines", self._open_store)
         self._fan_out = FanOut(self, lambda: self.driver, self._loop.time)
         self._clients = ClientHandler(
             self._priority_secret,
@@ -283,6 +286,16 @@ class Node:
         self.driver.gateway.upgraded_040_ts = self._marker.upgraded_040_ts
         self.driver.recovery_points.start(self._recovery_point)
         log.info("n%d takes part in cluster %s (boot %d)", self.config.node, identity.cluster_id.hex(), self._boot)
+
+    def _open_store(self, group: str, path: Path) -> Store:
+        store = open_store(group, path)
+        store.report_progress(self._on_store_progress)
+        return store
+
+    def _on_store_progress(self) -> None:
+        """Keeps a long write to a store, such as that of a schema change, from looking like a failure of the node."""
+        if self.driver is not None and threading.get_ident() == self._loop_thread:
+            self.driver.on_progress()
 
     def _node_records(self, identity: ClusterIdentity) -> list[bytes]:
         """Returns the node's own records, which must survive when old journal segments are deleted."""
@@ -525,7 +538,7 @@ class Node:
         self._stores.close()
 
 
-def open_store(group: str, path: Path) -> Store:
+def open_store(group: str, path: Path) -> SqliteStore:
     """Opens a group's SQLite file: decisions for a coordinator group, and rows for a shard."""
     return SqliteDecisions(path) if group[0] == "c" else SqliteEngine(path)
 

@@ -154,6 +154,14 @@ class PaxosReplica(ReplicatedLog):
         self._leader_idle_ticks = NEVER
         self._wait_at_most(FAST_ELECTION_TICKS)
 
+    def on_contact(self, peer: int, ago_ticks: int) -> None:
+        if isinstance(self._role, Leader):
+            if (progress := self._role.peers.get(peer)) is not None:
+                progress.idle_ticks = min(progress.idle_ticks, ago_ticks)
+        elif peer == self._leader and ago_ticks < self._leader_idle_ticks:
+            self._leader_idle_ticks = ago_ticks
+            self._wait_ticks = self._timeout() + self._timing.grace - ago_ticks
+
     # -- requests
     def propose(self, data: bytes, epoch: int) -> int:
         role = self._role

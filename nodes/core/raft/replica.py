@@ -188,10 +188,7 @@ class RaftReplica(ReplicatedLog):
         if isinstance(self.role, Follower) and position.slot > self.commit_index and self.log.has(*position):
             self.advance_commit(position.slot)
 
-    # -- for nodes/replicas/quiescence.py
-
     def on_contact(self, peer: int, ago_ticks: int) -> None:
-        """Learns that `peer` still led or followed this replica `ago_ticks` ago. This only moves timers."""
         role = self.role
         contact_tick = self.now - ago_ticks
         if isinstance(role, Leader):
@@ -201,6 +198,8 @@ class RaftReplica(ReplicatedLog):
             self._last_contact = contact_tick
             self.reset_election_timer()
             self.election_at += self.timing.grace - ago_ticks
+
+    # -- for nodes/replicas/quiescence.py
 
     def skip(self, ticks: int) -> None:
         """Catches up on the ticks that were left out while the idle group was quiescent."""

@@ -26,7 +26,7 @@ import apsw
 
 from nodes.core.engine import StoreBlocked
 from nodes.core.membership import Configuration, Members, decode_members, encode_members
-from nodes.storage.sqlite.connection import BUSY_MS, open_file, require_checksums, set_page_format
+from nodes.storage.sqlite.connection import BUSY_MS, PROGRESS_STEPS, open_file, require_checksums, set_page_format
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
@@ -105,6 +105,15 @@ class SqliteStore:
             return None
         ((slot, members),) = self._main.execute("SELECT slot, members FROM group_members")
         return Configuration(slot, decode_members(bytes(members)))
+
+    def report_progress(self, callback: Callable[[], None]) -> None:
+        """Has SQLite call `callback` again and again while a statement runs. It must not use the store."""
+
+        def on_progress() -> bool:
+            callback()
+            return False  # the statement goes on
+
+        self._main.db.set_progress_handler(on_progress, PROGRESS_STEPS, id="progress")
 
     # -- queries
     @property

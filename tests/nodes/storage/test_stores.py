@@ -175,6 +175,16 @@ def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path)
     store.close()
 
 
+def test_a_long_write_reports_its_progress(tmp_path: Path) -> None:
+    with closing(SqliteStore(tmp_path / "s1.db", TABLE)) as store:
+        callback = Mock()
+        store.report_progress(callback)
+        store.begin()
+        store._apply_many("INSERT INTO note VALUES (?)", [(number,) for number in range(10_000)])
+        store.commit()
+    assert callback.call_count > 10
+
+
 def test_a_copy_that_would_fill_the_disk_is_not_begun(tmp_path: Path) -> None:
     store = SqliteStore(tmp_path / "s1.db", TABLE)
     fill(store, 1)

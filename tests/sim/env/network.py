@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.core.membership import ClusterMembership
 from nodes.core.paxos.messages import Nack
-from nodes.messages import LOG_MESSAGES, MembersAnnouncement, NodeHeartbeat, peer_codec
+from nodes.messages import LOG_MESSAGES, BusyNotice, MembersAnnouncement, NodeHeartbeat, peer_codec
 from nodes.network.known_nodes import KnownNodes
 from nodes.replicas.quiescence import ClaimedRole, claim_bit
 from tests.sim.env.timeline import MS, SECOND
@@ -121,6 +121,11 @@ class SimNetwork:
 
     def _without_cut_claims(self, peer: int, message: Any) -> Any:
         """A claim stands for a message of a log, so it is cut like one."""
+        if isinstance(message, BusyNotice):
+            cut = self._cluster.network_faults.cut_logs
+            ends = (self._process.node.number, peer)
+            leads = [code for code in message.leads if (*ends, code) not in cut]
+            return BusyNotice(leads, [code for code in message.follows if (*ends, code) not in cut])
         if not isinstance(message, NodeHeartbeat):
             return message
         claims = int.from_bytes(message.claims, "little")

@@ -24,7 +24,7 @@ UP = "up"
 DOWN = "down"
 PAUSED = "paused"
 LATE = 2 * MS  # normal delays are shorter
-HEARTBEATS = ("Heartbeat", "HeartbeatReply", "NodeHeartbeat", "AnnouncementsRequest")
+HEARTBEATS = ("Heartbeat", "HeartbeatReply", "NodeHeartbeat", "BusyNotice", "AnnouncementsRequest")
 
 
 @dataclass(frozen=True)

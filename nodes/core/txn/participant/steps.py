@@ -77,7 +77,7 @@ from nodes.core.txn.participant.state import ShardState
 from txstore.errors import ErrorInfo
 
 PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
-GATEWAY_TIMEOUT_TICKS = 80  # after this much silence the shard aborts the transaction
+GATEWAY_TIMEOUT_TICKS = 80  # after this much silence of the gateway's whole node, the shard aborts the transaction
 MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
 
 
@@ -303,7 +303,8 @@ class StepRunner:
         """Asks the gateways of idle transactions whether they still know them, and aborts those of silent gateways."""
         now = self._host.now
         for active in [running for running in self._active.values() if running.state == ActiveState.IDLE]:
-            if now - active.last_contact >= GATEWAY_TIMEOUT_TICKS:
+            is_unanswered = now - active.last_contact >= GATEWAY_TIMEOUT_TICKS
+            if is_unanswered and not self._host.has_heard_from(active.gateway, GATEWAY_TIMEOUT_TICKS):
                 self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
             elif now - max(active.pinged_at, active.last_contact) >= PING_TICKS:
                 active.pinged_at = now

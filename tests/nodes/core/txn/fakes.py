@@ -72,6 +72,9 @@ class FakeHost:
     def to_leader(self, group: str, message: Any) -> None:
         self.to_leaders.append((group, message))
 
+    def has_heard_from(self, node: int, ticks: int) -> bool:
+        return False
+
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         def run() -> None:
             try:
