@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from nodes.core.txn import priorities
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, KeyConflict, Unknown, Unreachable
@@ -79,9 +79,17 @@ from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY, SYSTEM_PREFIX
 # An attempt with a key gets this share of the time left, so that the key's commit group can still be asked.
 IDEMPOTENT_TIME_SHARE = 0.8
 PRIORITY_WAIT_TICKS = 10  # an error waits this long at most for the priority that it carries
+RESULTS_MS = 5_000  # a request that has committed gets this long for its results, even after its deadline
 NEEDS_STEPS = "the statement needs more than one round, so it runs again in steps; nothing happened"
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
 Outcome = Results | Reply | KeyRecord  # of a read, of a commit, or of an earlier request with the same idempotency key
+
+
+class AttemptWatcher(Protocol):
+    """Must permit each attempt, and gets its id before any of its messages leaves (sessions/base/channel.py)."""
+
+    async def permit_commit(self) -> None: ...
+    def announce(self, txn: str) -> None: ...
 
 
 class OneShotRequest:
@@ -116,7 +124,7 @@ class OneShotRequest:
         self.read_id = ""  # its id in the list of running work, if it has no attempt
         self.begun_at = gateway.host.now  # in ticks
         self.task: Task | None = None
-        self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
+        self.watcher: AttemptWatcher | None = None
         self.ddl: TransactionalDdl | None = None  # if its newest attempt changes the schema
         self.locking: LockingAccess | None = None  # if it runs in steps
         self._conditions: list[Statement] = []
@@ -305,8 +313,30 @@ class OneShotRequest:
             raise await self._leave_pages_to_client()
         # An idempotency key lets the client repeat the request instead.
         if self.is_local and error.info.outcome == TxnOutcome.UNKNOWN and self.key is None:
-            return await settle(self._gateway.rpc, self.id, self.user, error)
+            return await self._with_results(await settle(self._gateway.rpc, self.id, self.user, error))
         raise error
+
+    async def _with_results(self, reply: Reply) -> Reply:
+        """Adds the results to the reply of an attempt whose commit only a fence has revealed.
+
+        They were merged before the decision, unless one shard has committed by itself. That shard keeps the rows with
+        the outcome, and answers a repeat of the attempt's message with them.
+        """
+        if self._results is None and self._round is not None:
+            attempts = self._gateway.attempts
+            ended: Future[AttemptOutcome] = Future()
+            deadline = deadline_after(self._host.now, RESULTS_MS)
+            parts = self._round.parts
+            attempts.begin(
+                Attempt(self._txn, self.priority, parts, deadline, self._host, self._on_votes, ended.resolve)
+            )
+            outcome = await ended
+            del attempts.running[self._txn]
+            return await self._reply(outcome) if isinstance(outcome, Committed) else reply
+        if self._results is not None:
+            reply.results = self._results
+            reply.results_lost = False
+        return reply
 
     async def _choose_round(self, first: Statement, bound_statements: list[BoundStatement]) -> SingleRound | None:
         """Returns the single round of the next attempt, or None if it takes steps. Raises if it must not write."""
@@ -391,6 +421,8 @@ class OneShotRequest:
         host = self._host
         if not attempts.has_recent_timestamp():  # for the id
             await attempts.fetch_timestamp(self.deadline)
+        if self.watcher is not None:
+            await self.watcher.permit_commit()
         # A single shard is its own commit group, unless the gateway must see its vote first or there is a key.
         shards = [] if single is None else list(single.parts)
         commit_group = attempts.choose_coordinator() if single is None or single.needs_votes else shards[0]
@@ -470,8 +502,8 @@ class OneShotRequest:
         self.priority = self.priority or priorities.provisional_priority(txn)
         if self.on_started is not None:
             self.on_started(self.id)
-        if self.on_attempt is not None:
-            self.on_attempt(self.id)
+        if self.watcher is not None:
+            self.watcher.announce(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.statements[0]
         bound_statements = self.bound_statements
@@ -580,6 +612,8 @@ class OneShotRequest:
             results=[],
             ts=ts,
         )
+        # The time of a request that has committed must not run out while its rows are merged.
+        self.deadline = max(self.deadline, deadline_after(self._host.now, RESULTS_MS))
         try:
             reply.results = await self._results_of(outcome.rows)
         except StoreError:

@@ -89,7 +89,7 @@ from txstore.protocol.ids import node_name
 REPEAT_TIMESTAMP_TICKS = 6  # an unanswered request to the oracle is sent again after this long
 MAX_ROUNDS = 64  # of local deliveries and drains in one turn
 MAX_HOLD_MS = 2  # a turn that ends later than this after it became due does not hold its output back
-PROGRESS_MESSAGES = 8  # the clock is read once for this many messages, to see whether a tick is overdue
+PROGRESS_MESSAGES = 16  # the clock is read once for this many messages, to see whether a tick is overdue
 MAX_EARLY_MESSAGES = 1_000  # these wait for a replica that is about to start
 
 

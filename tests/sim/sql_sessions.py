@@ -37,6 +37,8 @@ class SimServer:
         self.heartbeat = relay.Heartbeat(str(next(_pids)).encode())
         self.sessions: dict[int, SimSession] = {}
         self.unanswered: list[relay.Call] = []  # the questions for the rows of statistics views
+        self.confirmations = 0  # counts the commits that have waited for this server
+        self.is_listening = True
         self.send(self.heartbeat)
 
     def connect(self, account: relay.Account = ACCOUNT, database: str = "txstore", **settings: str) -> SimSession:
@@ -65,6 +67,10 @@ class SimServer:
                 self.sessions[item.pid].received_at = self.cluster.timeline.now
             elif isinstance(item, relay.Call) and isinstance(item.question, relay.ReadClusterRows):
                 self.unanswered.append(item)
+            elif isinstance(item, relay.Call) and isinstance(item.question, relay.ConfirmOutput):
+                self.confirmations += 1
+                if self.is_listening:
+                    self.driver.env.call_soon(lambda number=item.number: self.send(relay.Answer(number)))
             elif isinstance(item, relay.Call):
                 answer = relay.Answer(item.number, item.question.account)
                 self.driver.env.call_soon(lambda answer=answer: self.send(answer))

@@ -173,16 +173,16 @@ class Output(Item, gc=False):
     """Carries bytes from a session to its client. Without `data`, it only acknowledges input, or updates the other
     fields.
 
-    `txn` is the id of the transaction that may commit next, or "". The SQL server gives it to the client if the node
-    fails. Unless it `is_last_attempt`, the node may retry under another id without waiting for the client.
+    `txn` is the node's *promise*: apart from what the client has its answers for, the session has committed
+    nothing but this transaction, and will commit no other one until the SQL server is known to have a later Output. ""
+    allows no commit at all, and None promises nothing. If the node fails, this tells the SQL server the outcome.
     """
 
     pid: int
     data: bytes
     taken: int
     phase: Phase
-    txn: str = ""
-    is_last_attempt: bool = False
+    txn: str | None = None
 
 
 class AdvisoryLock(msgspec.Struct, array_like=True, frozen=True):
@@ -217,6 +217,10 @@ class SessionList(Item):
 
 
 # -- the questions that a node asks in a Call
+
+
+class ConfirmOutput(Item):
+    """Asks nothing. The answer proves that the SQL server has all earlier items, and still holds the link."""
 
 
 class CheckAccount(Item):
@@ -289,7 +293,10 @@ class ReadTableRows(Item):
     scope: TableScope
 
 
-Question = ReadClusterRows | ReadTableRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | ResetStatements
+Question = (
+    ReadClusterRows | ReadTableRows | ReadCatalogs | CheckAccount | EditRoles | SignalBackend | ResetStatements
+    | ConfirmOutput
+)  # fmt: skip
 
 
 class Call(Item):

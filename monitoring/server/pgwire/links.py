@@ -78,7 +78,7 @@ class _NodeConnection(asyncio.Protocol):
         if not self.introduced.done():
             self.introduced.set_result(None)
         if self._link.connection is self:
-            self._link.drop("has gone", has_all_items=error is None and not self._frames.has_partial_frame)
+            self._link.drop("has gone")
 
 
 class Link:
@@ -258,11 +258,11 @@ class Link:
         if connection.transport.is_closing():
             self.drop("has gone")
 
-    def drop(self, reason: str, has_all_items: bool = False) -> None:
+    def drop(self, reason: str, fences: bool = True) -> None:
         """Ends the connection with all its sessions. Their clients read `reason` in a sentence such as "its node n1 has
         gone".
 
-        `has_all_items` says that everything which the node has sent has arrived.
+        If it `fences`, each client first waits for the outcome of a transaction that may have committed.
         """
         for connection in filter(None, (self.connection, self._successor)):
             connection.transport.abort()
@@ -270,7 +270,7 @@ class Link:
         self._successor = None
         self.state = NodeState()
         for session in list(self.relays.values()):
-            session.on_link_lost(f"its node n{self.node.node} {reason}", has_all_items)
+            session.on_link_lost(f"its node n{self.node.node} {reason}", self._links.client if fences else None)
         while self._calls:
             self._calls.popitem()[1].cancel()
         self._items = []
@@ -345,7 +345,7 @@ class Links:
 
     def close(self) -> None:
         for link in self._links.values():
-            link.drop("is no longer reached by this SQL server")
+            link.drop("is no longer reached by this SQL server", fences=False)
 
     async def choose(self) -> Link:
         """Returns the best link for a new session. Raises FatalError if no node can take one within CONNECT_S."""

@@ -9,16 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from typing import Any, Protocol
 
 from monitoring.server.pgwire.channel import FrontendChannel
 from nodes.pgwire import messages
 from nodes.pgwire.errors import ClientDisconnected, FatalError, error_fields
-from txstore.errors import OutcomeUnknown
+from txstore.client.aio import AsyncCluster
+from txstore.errors import OutcomeUnknown, ResultsLost, StoreError, TxnOutcome
 from txstore.protocol import relay
 from txstore.protocol.handshake import Introduction
 from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Input, Output, Phase
 
+FENCE_S = 10.0  # after its node has failed, a client waits this long for the outcome of its transaction
 _CLOSED = Phase.CLOSED
 
 
@@ -61,6 +64,7 @@ class Relay(asyncio.Protocol):
         self._output_taken = 0
         self._is_reading = True
         self._is_full = False  # the client reads too slowly, so output is not acknowledged
+        self._fencing: asyncio.Task[None] | None = None  # the loop itself holds only a weak reference
         link.relays[self.pid] = self
         link.send(request)
 
@@ -113,27 +117,36 @@ class Relay(asyncio.Protocol):
             return False
         return True
 
-    def on_link_lost(self, reason: str, has_all_items: bool) -> None:
-        """Tells the client what is known about its transaction, and closes the connection.
+    def on_link_lost(self, reason: str, store: AsyncCluster | None) -> None:
+        """Tells the client what has become of its transaction, and closes the connection.
 
-        The error names the transaction that the node has last announced, so that the client can look up its outcome.
-        But unless the link `has_all_items` that the node has sent, the announcement of a retry may be lost. The id is
-        then given only if the node has marked it as the last attempt.
+        The node's last promise says what may have committed (`Output`). If that is one transaction, a fence settles its
+        outcome, unless there is no `store` to ask.
         """
+        del self.link.relays[self.pid]
         last = self._last
-        if last.phase is Phase.IDLE and last.taken == self._input_count:  # all messages had their answers
-            message = f"terminating connection because {reason}; an open transaction is rolled back"
-            fields = FatalError(message, "57P01", "Connect again.").fields
-        else:
-            txn = last.txn if has_all_items or last.is_last_attempt else ""
-            message = f"terminating connection because {reason}; the outcome of its last statement is unknown"
-            fields = FatalError(message, hint="Connect again, and look at the data before you repeat a write.").fields
-            fields |= error_fields(OutcomeUnknown(message, transaction=txn)) | {"S": "FATAL", "V": "FATAL"}
-            if txn:
-                fields["D"] += " It tells nothing about later transactions of the same query or pipeline."
+        has_all_answers = last.phase is Phase.IDLE and last.taken == self._input_count
+        txn = "" if has_all_answers else last.txn
         # In the middle of another message, the client could not read the error.
-        if self._transport is not None and last.phase is not Phase.WITHIN_MESSAGE and not self._transport.is_closing():
-            self._transport.write(messages.error_response(fields))
+        if self._transport is None or self._transport.is_closing() or last.phase is Phase.WITHIN_MESSAGE:
+            self.close()
+        elif txn and store is not None:
+            self._transport.pause_reading()
+            self._fencing = asyncio.create_task(self._fence(reason, txn, store))
+        else:
+            self._end(reason, txn or "", TxnOutcome.DID_NOT_HAPPEN if txn == "" else TxnOutcome.UNKNOWN)
+
+    async def _fence(self, reason: str, txn: str, store: AsyncCluster) -> None:
+        outcome = TxnOutcome.UNKNOWN
+        try:
+            with suppress(StoreError):
+                outcome = (await store.on_behalf_of(self.account.id).fence(txn, FENCE_S)).outcome
+        finally:
+            self._end(reason, txn, outcome)
+
+    def _end(self, reason: str, txn: str, outcome: TxnOutcome) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(messages.error_response(_loss_fields(reason, txn, outcome)))
         self.close()
 
     # -- events of the loop
@@ -160,3 +173,21 @@ class Relay(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self.close()
+
+
+def _loss_fields(reason: str, txn: str, outcome: TxnOutcome) -> dict[str, str]:
+    """Returns the fatal error of a session whose node has failed. `txn` is the transaction with this outcome, or ""."""
+    ending = f"terminating connection because {reason}"
+    if outcome == TxnOutcome.DID_NOT_HAPPEN:
+        hint = "Connect again, and run the transaction again."
+        return FatalError(f"{ending}; its transaction is rolled back", "57P01", hint).fields
+    error: StoreError
+    if outcome == TxnOutcome.HAPPENED:
+        error = ResultsLost(f"{ending}; the transaction is committed, but its answer was lost", transaction=txn)
+    else:
+        error = OutcomeUnknown(f"{ending}; the outcome of its last statement is unknown", transaction=txn)
+    fields = FatalError(ending, hint="Connect again, and look at the data before you repeat a write.").fields
+    fields |= error_fields(error) | {"S": "FATAL", "V": "FATAL"}
+    if txn:
+        fields["D"] += " No later transaction of the same query or pipeline has committed."
+    return fields

@@ -187,6 +187,8 @@ class PgwireServer:
         match question:
             case relay.ReadCatalogs(user, request):
                 return await self._links.client.on_behalf_of(user).submit(request, in_order=True)
+            case relay.ConfirmOutput():
+                return None
             case relay.ResetStatements():
                 await self._cumulative_views.reset(question)
                 return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psutil
@@ -61,15 +62,37 @@ def test_an_idle_session_hears_that_its_node_has_gone(server: SqlServer, fault: 
             session.execute("COMMIT")
 
 
-def test_a_commit_at_a_frozen_node_ends_with_an_id_that_can_be_fenced(server: SqlServer) -> None:
+@pytest.mark.parametrize("sql", ["COMMIT", pytest.param("SELECT 1", marks=pytest.mark.long)])
+def test_a_statement_at_a_frozen_node_hears_that_its_transaction_is_rolled_back(server: SqlServer, sql: str) -> None:
     server.cluster.wait_ready(caught_up=True)
     with server.connect() as session:
-        txn, node = begin_insert(session, "frozen")
+        txn, node = begin_insert(session, sql)
         server.cluster.pause(node)
-        with pytest.raises(psycopg.errors.TransactionResolutionUnknown, match=txn):
-            session.execute("COMMIT")
+        with pytest.raises(psycopg.errors.AdminShutdown, match="is rolled back"):
+            session.execute(sql)
     with server.connect() as other:
-        assert other.execute("SELECT txstore.fence(%s)", [txn]).fetchone() == ("aborted",)
+        assert other.execute("SELECT txstore.fate(%s)", [txn]).fetchone() == ("aborted",)
         server.cluster.resume(node)
         server.cluster.wait_ready(caught_up=True)
-        other.execute("INSERT INTO t VALUES ('frozen')")
+        other.execute("INSERT INTO t VALUES (%s)", [sql])
+
+
+@pytest.mark.parametrize("in_block", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_a_write_that_waits_while_its_node_is_killed_is_rolled_back(server: SqlServer, in_block: bool) -> None:
+    server.cluster.wait_ready(caught_up=True)
+    name = f"waits {in_block}"
+    with server.connect() as session, ThreadPoolExecutor(1) as pool:
+        _, node = begin_insert(session, f"{name}, first")
+        if not in_block:
+            session.execute("COMMIT")
+        with server.connect_avoiding(node) as holder:
+            begin_insert(holder, name)
+            waiting = pool.submit(session.execute, f"INSERT INTO t VALUES ('{name}')")
+            running = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event_type = 'Lock'"
+            with server.connect_avoiding(node) as other:
+                eventually(lambda: other.execute(running, [session.info.backend_pid]).fetchone())
+            server.cluster.kill(node)
+            with pytest.raises(psycopg.errors.AdminShutdown, match="is rolled back"):
+                waiting.result()
+            holder.execute("ROLLBACK")
+            holder.execute("INSERT INTO t VALUES (%s)", [name])

@@ -6,6 +6,10 @@ other end has not acknowledged. So a client that does not read holds up only its
 
 Input is acknowledged only when the session needs more, or has read all of it. So besides the message that the session
 waits for, the channel buffers about one window, plus the read from the client's socket that has filled it.
+
+If the node fails, the SQL server tells the client the outcome from the last *promise* that it has got (`Output`).
+
+*Invariant*: the session commits nothing against a promise that the SQL server may still rely on.
 """
 
 from __future__ import annotations
@@ -16,8 +20,8 @@ from nodes.gateway.sessions.base.link import Link
 from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import ClientDisconnected
 from nodes.pgwire.messages import CLOSE, FLUSH, SYNC
-from txstore.errors import StoreError
-from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Output, Phase
+from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, ConfirmOutput, Output, Phase
 
 WRITE_AT_BYTES = 64 << 10  # more unsent output than this `needs_flush`
 HEADER_BYTES = 5  # the type of a message, and its length
@@ -40,10 +44,11 @@ class Channel:
     def __init__(self, link: Link, pid: int) -> None:
         self.on_drained: Callable[[], None] | None = None
         self.is_closed = False
-        self.txn = ""  # the id of the transaction that may commit next; see `Output` for this and `_is_last_attempt`
         self.running_txn = ""  # the last id that was given to `announce`, even if the SQL server was not told
         self.has_committed = False  # a transaction has committed since the last `mark_idle`
-        self._is_last_attempt = False
+        self._has_begun_commit = False  # one may have
+        self._only_txn: str | None = None  # the present promise; see `Output`
+        self._promises_end_at = 0  # once this much output is taken, the SQL server relies on no earlier promise
         self._is_idle = False
         self._link = link
         self._pid = pid
@@ -190,31 +195,70 @@ class Channel:
         self.send(message)
         self._write()
 
-    def mark_idle(self, txn: str) -> None:
-        """Notes that all messages so far have their answers. `txn` is the id of the open transaction, or "".
+    # -- promises
 
-        No other transaction can commit before the client sends more, so this id counts as the last attempt.
+    def mark_idle(self, txn: str | None) -> None:
+        """Notes that all messages so far have their answers, and promises that only the open transaction commits next.
+
+        `txn` is its id, or "" in a block that has none yet. Outside a block it is None, and nothing is promised.
         """
         self._is_idle = True
         self.has_committed = False
-        self.txn = txn
-        self.running_txn = txn
-        self._is_last_attempt = True
+        self._has_begun_commit = False
+        self.running_txn = txn or ""
+        if txn != self._only_txn:
+            self._promise(txn)
+
+    def on_heartbeat(self) -> None:
+        """Promises that a running statement has committed nothing, if that is so. Short statements rarely meet this."""
+        if not (self._is_idle or self._has_begun_commit or self.is_closed) and self._only_txn != "":
+            self._promise("")
+            self._relay(b"")
+
+    async def permit_commit(self, txn: str = "") -> None:
+        """Waits until the SQL server relies on no promise that the commit of `txn`, or of a new id, would break.
+
+        The usual commits do not wait: one that begins outside a block, and a COMMIT that the client sends after its
+        last answer. Raises Unavailable if the SQL server has gone, because it may have reported a rollback.
+        """
+        self._has_begun_commit = True
+        is_allowed = self._only_txn is None or (txn != "" and txn == self._only_txn)
+        if is_allowed and self._output_taken >= self._promises_end_at:
+            return
+        self.withdraw_promise()
+        try:
+            await self._link.call(ConfirmOutput())
+        except OutcomeUnknown as error:
+            raise Unavailable(f"{error}; nothing happened", retryable=False) from None
+        self._promises_end_at = 0
 
     def announce(self, txn: str) -> None:
-        """Tells the SQL server the id of a transaction that is about to commit.
+        """Promises that only this transaction commits next. Call `permit_commit` first.
 
-        If this node then fails, the SQL server gives that id to the client, which can look up the outcome. In a query
-        such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So after the first commit, "" is
-        announced instead.
+        In a query such as `INSERT …; COMMIT; INSERT …`, no single id tells what has happened. So nothing is promised
+        after the first commit.
         """
         self.running_txn = txn
-        txn = "" if self.has_committed else txn
-        if txn != self.txn:
-            self.txn = txn
-            self._is_last_attempt = False
+        if not self.has_committed and txn != self._only_txn:
+            self._promise(txn)
             self._relay(b"")
             self._link.flush()
+
+    def withdraw_promise(self) -> None:
+        """Tells the SQL server that anything may have happened since the last answer."""
+        self._has_begun_commit = True
+        self.running_txn = ""
+        if self._only_txn is not None:
+            self._promise(None)
+            self._relay(b"")
+
+    def _promise(self, txn: str | None) -> None:
+        """Replaces the promise by a different one, which the next Output carries."""
+        if self._only_txn is not None:
+            self._promises_end_at = self._output_count + 1  # each later byte comes with a later promise
+        self._only_txn = txn
+
+    # -- flushing
 
     async def flush(self) -> None:
         """Writes the collected messages, and waits until all of them have fitted into the window."""
@@ -256,7 +300,8 @@ class Channel:
             phase = Phase.IDLE
             self._input_taken = self._input_count
         self._output_count += len(data)
-        self._link.send(Output(self._pid, data, self._input_taken, phase, self.txn, self._is_last_attempt), len(data))
+        only_txn = None if self._backlog else self._only_txn  # the backlog may have the answer to a commit
+        self._link.send(Output(self._pid, data, self._input_taken, phase, only_txn), len(data))
 
     def close(self) -> None:
         """Sends what fits into the window, and drops the rest."""

@@ -286,6 +286,7 @@ async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> 
     role = session.settings.context.role
     address = session.runner.endpoints.client_address
     edit = EditRoles(session.user.account, role, command.sql, command.start, session.pid, address)
+    session.channel.withdraw_promise()
     for notice in await session.user.link.call(edit):
         session.warn("NOTICE", "00000", notice)
     return ResultSet(command.tag)

@@ -190,7 +190,7 @@ class Transactions:
     ) -> Awaitable[Reply]:
         """Runs statements that commit by themselves, with the lock fence, and under the idempotency `key` if any."""
         request = self._new_request(statements)
-        request.on_attempt = self._channel.announce
+        request.watcher = self._channel
         request.guard(key, self.locks.lock_fence)
         return self._with_permit(commands, partial(self.requester.start, request, known))
 
@@ -486,6 +486,7 @@ class Transactions:
                 txn = block.txn
                 if last:
                     await self._run(txn, list(last), None)
+                await self._channel.permit_commit(txn.id)
                 reply = await self._commit_txn(txn)
         except StoreError as error:
             self._priority = priority_in(error)

@@ -1,0 +1,117 @@
+"""If a node fails, its sessions' last promises tell what may have committed (txstore/protocol/relay.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from nodes.core.txn.messages import Decided, Finished
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.splitting import TABLE, ids_on
+from tests.sim.sql_sessions import SimServer, SimSession
+
+ADD = f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
+ADD_TO_BOTH = f"UPDATE t SET n = n + 1 WHERE id IN ({ids_on(1)[0]}, {ids_on(2)[0]})"
+
+
+@contextmanager
+def one_session() -> Iterator[tuple[LockstepCluster, SimSession]]:
+    with lockstep(*TABLE) as cluster:
+        Client(cluster, 1).rounds("UPDATE t SET n = 0")
+        yield cluster, SimServer(cluster).connect()
+
+
+def total(cluster: LockstepCluster) -> int:
+    return int(Client(cluster, 2).rows("SELECT sum(n) FROM t")[0][0])
+
+
+def test_the_usual_commits_do_not_wait_for_the_sql_server() -> None:
+    with one_session() as (cluster, session):
+        for sql in (ADD, ADD, "BEGIN", ADD, "COMMIT", ADD, f"BEGIN; {ADD}; COMMIT", "BEGIN", ADD, "ROLLBACK", ADD):
+            session.run(sql)
+        assert (total(cluster), session.server.confirmations) == (6, 0)
+
+
+def test_a_block_promises_that_only_its_own_transaction_commits() -> None:
+    with one_session() as (_, session):
+        session.run("BEGIN")
+        assert session.outputs[-1].txn == ""
+        session.run(ADD)
+        (txn,), _ = session.run("SHOW txstore.transaction")
+        assert session.outputs[-1].txn == txn
+        session.run("COMMIT")
+        assert session.outputs[-1].txn is None
+
+
+def test_a_statement_that_waits_promises_that_it_has_committed_nothing() -> None:
+    with one_session() as (cluster, session):
+        holder = session.server.connect()
+        holder.run(f"BEGIN; {ADD}")
+        session.send(f"BEGIN; {ADD}; COMMIT")
+        cluster.run(100 * MS)
+        session.server.send(session.server.heartbeat)
+        cluster.run(MS)
+        assert session.outputs[-1].txn == ""
+        holder.run("COMMIT")
+        assert session.answers() == ["BEGIN", "UPDATE 1", "COMMIT"]
+        assert session.server.confirmations == 1
+
+
+def test_a_heartbeat_promises_nothing_new_once_a_commit_has_begun() -> None:
+    with one_session() as (cluster, session):
+        cluster.dropped = (Finished,)
+        session.send(ADD)
+        cluster.run(100 * MS)
+        session.server.send(session.server.heartbeat)
+        cluster.run(MS)
+        assert total(cluster) == 1
+        assert session.outputs[-1].txn
+
+
+@pytest.mark.parametrize(
+    ("answered", "unanswered", "allowed"),
+    [
+        (["BEGIN"], [f"{ADD}; COMMIT"], 0),
+        (["BEGIN"], [ADD, "COMMIT"], 0),
+        (["BEGIN", ADD], [f"ROLLBACK; {ADD}"], 0),
+        (["BEGIN", ADD], ["ROLLBACK", ADD], 0),
+        (["BEGIN", ADD], [f"COMMIT; {ADD}"], 1),
+        ([], [ADD, ADD], 1),
+    ],
+)
+def test_nothing_commits_against_a_promise_that_the_sql_server_may_still_hold(
+    answered: list[str], unanswered: list[str], allowed: int
+) -> None:
+    with one_session() as (cluster, session):
+        for sql in answered:
+            session.run(sql)
+        session.server.is_listening = False
+        session.send(*unanswered)
+        cluster.run(SECOND)
+        assert total(cluster) == allowed
+        session.server.driver.sessions.on_lost(session.server.connection)
+        cluster.run(5 * SECOND)
+        assert total(cluster) == allowed
+
+
+def test_a_commit_in_two_phases_keeps_its_results_if_only_a_fence_reveals_it() -> None:
+    with one_session() as (cluster, _):
+        cluster.drivers()[0].transfer_leadership()  # only messages between nodes can be dropped
+        cluster.run(SECOND)
+        session = SimServer(cluster).connect(default_transaction_isolation="serializable", statement_timeout="1000")
+        cluster.dropped = (Decided,)
+        assert session.run(ADD_TO_BOTH) == ["UPDATE 2"]
+
+
+def test_a_commit_on_one_shard_gets_its_results_again_after_a_fence() -> None:
+    with one_session() as (cluster, session):
+        session.run("SET statement_timeout = 1000")
+        cluster.dropped = (Finished,)
+        session.send(f"{ADD} RETURNING n")
+        cluster.run(2 * SECOND)
+        cluster.dropped = ()
+        assert session.answers() == [["1"], "UPDATE 1"]
+        assert total(cluster) == 1
