@@ -91,6 +91,7 @@ MAX_ROUNDS = 64  # of local deliveries and drains in one turn
 MAX_HOLD_MS = 2  # a turn that ends later than this after it became due does not hold its output back
 PROGRESS_MESSAGES = 16  # the clock is read once for this many messages, to see whether a tick is overdue
 MAX_EARLY_MESSAGES = 1_000  # these wait for a replica that is about to start
+_JOB_MESSAGES = frozenset({MembersAnnouncement, NodeHeartbeat, BusyNotice, DiskNotice, AnnouncementsRequest})
 
 
 class Driver:
@@ -175,7 +176,7 @@ class Driver:
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
-        self.sessions = SessionManager(self.gateway)
+        self.sessions = SessionManager(self.gateway, self.on_progress)
 
     def _start_jobs(self, node_records: Callable[[], list[bytes]], boundaries: Sequence[SegmentBoundary]) -> None:
         """Starts the background jobs that need the replicas."""
@@ -370,8 +371,9 @@ class Driver:
         self.wake()
 
     def on_progress(self) -> None:
-        """Shows the other nodes that this node is alive, if its work has held up a tick."""
-        self.liveness.on_progress()
+        """Shows the other nodes and the SQL servers that this node is alive, if its work has held up a tick."""
+        if self.liveness.on_progress():
+            self.sessions.send_states()
 
     def on_peer_lost(self, peer: int) -> None:
         self.liveness.on_peer_lost(peer)
@@ -516,20 +518,8 @@ class Driver:
             else:
                 self.gateway.receive(sender, message)
             return
-        if type(message) is MembersAnnouncement:
-            self.placement.on_announcement(code, message)
-            return
-        if type(message) is NodeHeartbeat:
-            self.quiescence.on_heartbeat(sender, message)
-            return
-        if type(message) is BusyNotice:
-            self.liveness.on_notice(sender, message)
-            return
-        if type(message) is DiskNotice:
-            self.disk.on_notice(sender, message)
-            return
-        if type(message) is AnnouncementsRequest:
-            self.gossip.on_request(sender, message)
+        if type(message) in _JOB_MESSAGES:
+            self._deliver_to_job(sender, code, message)
             return
         group = self.groups.get(code)
         # The shard has split, and was deleted afterwards.
@@ -550,6 +540,18 @@ class Driver:
             group.receive(sender, message)
         except ReplicaStopped as error:
             group.fail(error)
+
+    def _deliver_to_job(self, sender: int, code: int, message: Any) -> None:
+        if type(message) is MembersAnnouncement:
+            self.placement.on_announcement(code, message)
+        elif type(message) is NodeHeartbeat:
+            self.quiescence.on_heartbeat(sender, message)
+        elif type(message) is BusyNotice:
+            self.liveness.on_notice(sender, message)
+        elif type(message) is DiskNotice:
+            self.disk.on_notice(sender, message)
+        else:
+            self.gossip.on_request(sender, message)
 
     def _flush_timestamps(self) -> bool:
         """Asks the oracle once for all callers that wait for a timestamp. Returns whether there were any."""

@@ -9,6 +9,7 @@ has gone, or sends no heartbeat for the longer of SILENT_MS and `interactive_idl
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -58,12 +59,12 @@ class SessionManager:
     A `connection` is any object that stands for one of the node's network connections.
     """
 
-    def __init__(self, gateway: Gateway) -> None:
+    def __init__(self, gateway: Gateway, on_progress: Callable[[], None]) -> None:
         self._gateway = gateway
         self._host = gateway.host
         self._servers: dict[bytes, _Server] = {}
         self._by_connection: dict[object, _Server] = {}
-        self._scheduler = Scheduler(gateway.host.env, self._flush)
+        self._scheduler = Scheduler(gateway.host.env, self._flush, on_progress)
         self._hub = NotificationHub(Requester(gateway, RunQueue(self._scheduler), 0))
         self._is_stopping = False
         self._is_leaving = False
@@ -80,7 +81,10 @@ class SessionManager:
                 if (channel := server.channels.get(item.pid)) is not None:
                     channel.on_input(item.data, item.taken)
             elif type(item) is relay.Heartbeat:
-                self._on_heartbeat(server or self._attach(connection, item.link, send_batch))
+                server = server or self._attach(connection, item.link, send_batch)
+                self._on_heartbeat(server)
+                for session in server.sessions.values():
+                    session.channel.on_heartbeat()
             elif server is not None and type(item) is relay.Detach:
                 self._detach(connection)
             elif server is not None:
@@ -108,6 +112,12 @@ class SessionManager:
                 server.heard_at = self._host.now
                 self._terminate(server, "the SQL server was silent for too long")
                 server.link.fail_calls()
+
+    def send_states(self) -> None:
+        """Sends this node's state to the SQL servers at once, because it is too busy to read their heartbeats."""
+        for server in self._servers.values():
+            server.link.send(self._state())
+        self._flush()
 
     def stop(self) -> None:
         """Ends all sessions before the node stops. A commit that is under way still gets its answer."""
@@ -167,12 +177,13 @@ class SessionManager:
 
     def _on_heartbeat(self, server: _Server) -> None:
         """Notes that the SQL server is alive, and sends it this node's state."""
+        server.heard_at = self._host.now
+        server.link.send(self._state())
+
+    def _state(self) -> relay.NodeState:
         host = self._host
-        server.heard_at = host.now
         is_ready = host.is_ready and not self._is_stopping
-        server.link.send(
-            relay.NodeState(is_ready, host.leader_of(SYSTEM_SHARD) > 0, host.leader_of(ORACLE_GROUP) == host.node)
-        )
+        return relay.NodeState(is_ready, host.leader_of(SYSTEM_SHARD) > 0, host.leader_of(ORACLE_GROUP) == host.node)
 
     def _flush(self) -> None:
         for server in self._servers.values():

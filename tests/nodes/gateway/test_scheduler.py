@@ -34,7 +34,7 @@ class Loop:
 
 def test_heavy_users_share_one_slice_equally_and_a_light_one_goes_first() -> None:
     loop = Loop()
-    scheduler = Scheduler(loop, lambda: None)
+    scheduler = Scheduler(loop, lambda: None, lambda: None)
     for name, sessions in {"ann": 1, "bob": 20, "cem": 1}.items():
         queue = RunQueue(scheduler)
         for _ in range(sessions):

@@ -35,14 +35,16 @@ log = logging.getLogger("txstore.sessions")
 class Scheduler:
     """Shares a node's time among the users whose sessions have work to do.
 
-    It calls `after_round` when the tasks of a round have run, so that their answers leave together.
+    It calls `after_round` when the tasks of a round have run, so that their answers leave together, and `after_slice`
+    whenever a user has used one up.
     """
 
-    def __init__(self, env: Environment, after_round: Callable[[], None]) -> None:
+    def __init__(self, env: Environment, after_round: Callable[[], None], after_slice: Callable[[], None]) -> None:
         self.env = env
         self.now_ms = 0  # the monotonic time at which the running task was resumed
         self.slice_ends_ms = 0
         self._after_round = after_round
+        self._after_slice = after_slice
         self._queues: deque[RunQueue] = deque()  # of the users who have work, and are not backlogged
         self._backlogged: deque[RunQueue] = deque()
         self._is_round_due = False
@@ -78,6 +80,8 @@ class Scheduler:
             queue.ready.popleft().resume()
             self.now_ms = self.env.monotonic_ms()
         overrun_ms = self.now_ms - self.slice_ends_ms
+        if overrun_ms >= 0:
+            self._after_slice()
         if overrun_ms > LONG_STEP_MS:
             self.env.call_later(min(overrun_ms, MAX_REST_MS), partial(self._add_backlogged, queue))
         elif overrun_ms >= 0:
