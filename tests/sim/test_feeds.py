@@ -18,6 +18,7 @@ from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.watches import Watches
 from nodes.replicas.group import Group
 from nodes.sql import feed
+from nodes.storage.sqlite.visibility import TableSpills
 from tests.sim.actors import TIMEOUT_MS, Actor, ActorRunner
 from tests.sim.checks.reference_model import Violation
 from tests.sim.env.timeline import MS
@@ -186,7 +187,7 @@ MUTANTS = {
         "Lock",
         lambda table, key, mode, lock=feed.Lock: lock(0, key, mode),
     ),
-    "it shows spills": (nodes.storage.sqlite.feed, "hidden_between", lambda *_: []),
+    "it shows spills": (nodes.storage.sqlite.feed, "spills_after", lambda *_: TableSpills()),
 }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.engine import Watermarks
+from nodes.sql.binding import version_conditions
 from nodes.sql.fragments import Fragment, ShardRows
 from nodes.sql.images import Image
 from nodes.sql.schema import Change, CheckDef, ColumnDef, TableDef
@@ -28,8 +29,8 @@ ACCOUNTS = TableDef(
 
 ROWS_NOW = "SELECT id, balance, note, _ts FROM t2_1 ORDER BY id"
 ROWS_AT = """
-SELECT id, balance, note FROM t2_1 WHERE _ts <= ?1 UNION ALL
-SELECT id, balance, note FROM t2_1__history WHERE _ts <= ?1 AND ?1 < _end ORDER BY 1"""
+SELECT id, balance, note FROM t2_1 WHERE {} UNION ALL
+SELECT id, balance, note FROM t2_1__history WHERE {} ORDER BY 1""".format(*version_conditions("?1"))
 HISTORY = "SELECT id, balance, note, _ts, _end FROM t2_1__history ORDER BY id, _ts"
 
 

@@ -9,7 +9,7 @@ import msgspec
 from nodes.core.engine import Watermarks
 from nodes.sql.images import Image
 from nodes.storage.sqlite.engine import SqliteEngine
-from tests.nodes.storage.bank import commits, reads, with_accounts, writes
+from tests.nodes.storage.bank import commits, reads, rows_at, with_accounts, writes
 from txstore.protocol.versions import VersionScan, VersionsPage
 
 REINSERT = [writes("DELETE FROM t2_1 WHERE id = 1"), writes("INSERT INTO t2_1 (id) VALUES (1)")]
@@ -53,6 +53,29 @@ def test_the_reinserts_of_spills_last_until_they_are_undone_or_their_commit_expi
     assert reinserts_in(engine, 29, 30) == {1: True, 2: True, 3: False}
     collect_garbage(engine, 30)
     assert not engine._main.read("SELECT 1 FROM engine_reinserts")
+
+
+def test_commits_between_the_spills_of_others_are_read_in_their_own_place() -> None:
+    """While `txn` has spills, one commit reinserts the account 2, and another transaction's spill is discarded."""
+    engine = with_accounts(SqliteEngine(None), (1, 100), (2, 100), (3, 100))
+    engine.begin()
+    engine.spill(b"txn", 1, [Image(2, [1], 10, [1, 5, None])], 20)
+    engine.install([Image(2, [2], 10, [2, 6, None], is_reinsert=True)], 21)
+    engine.spill(b"other", 1, [Image(2, [3], 10, None)], 22)
+    engine.discard_spills(b"other", 0)
+    engine.spill(b"txn", 2, [Image(2, [2], 21, [2, 7, None])], 23)
+    engine.publish_spills(b"txn", 30)
+    engine.commit()
+    for _ in range(2):
+        balances = [[row[1] for row in rows_at(engine, ts)] for ts in (20, 21, 29, 30)]
+        assert balances == [[100, 100, 100], [100, 6, 100], [100, 6, 100], [5, 7, 100]]
+        assert (reinserts_in(engine, 19, 29), reinserts_in(engine, 29, 30)) == ({2: True}, {1: False, 2: False})
+        changed = [[engine.may_have_changed(2, [id], ts) for id in (1, 2, 3)] for ts in (29, 30)]
+        assert changed == [[True, True, False], [False, False, False]]
+        engine.begin()
+        engine.purge_spill(2, 22)
+        engine.commit()
+    assert engine.discarded() == []
 
 
 def test_an_old_store_does_not_know_about_its_earlier_commits(tmp_path: Path) -> None:
