@@ -118,11 +118,24 @@ def test_rollback_to_keeps_the_locks_of_spilled_rows() -> None:
 def test_a_sequence_keeps_the_values_that_were_drawn_under_an_undone_change() -> None:
     with staged() as stage:
         stage.c.run("CREATE SEQUENCE s")
-        assert stage.a.run("SAVEPOINT p; ALTER SEQUENCE s CACHE 1; ROLLBACK TO p; SELECT nextval('s')")[-2] == ["1"]
+        assert stage.a.run("SAVEPOINT p; ALTER SEQUENCE s INCREMENT 5; ROLLBACK TO p; SELECT nextval('s')")[-2] == ["1"]
+        stage.a.run("ROLLBACK TO p")
         stage.c.send("SELECT nextval('s')")
         stage.cluster.run(200 * MS)
         stage.a.run("COMMIT")
         assert stage.c.answers() == [["2"], "SELECT 1"]
+
+
+def test_rollback_to_gives_back_the_lock_of_a_schema_change() -> None:
+    with staged() as stage:
+        stage.c.run("CREATE TABLE own (id int PRIMARY KEY); INSERT INTO own VALUES (1), (2), (3)")
+        stage.a.run("DELETE FROM own WHERE id = 1; SAVEPOINT s; ALTER TABLE own ADD n int; UPDATE own SET n = 1")
+        assert stage.waits(stage.c, "DELETE FROM own WHERE id = 2")
+        stage.a.run("ROLLBACK TO s")
+        assert stage.c.answers() == ["DELETE 1"]
+        assert stage.locked("own") == [1]
+        stage.a.run("ALTER TABLE own ADD m int DEFAULT 7; COMMIT")
+        assert stage.c.run("TABLE own") == [["3", "7"], "SELECT 1"]
 
 
 def test_a_new_leader_ends_the_transaction_at_its_rollback_to() -> None:
@@ -216,6 +229,14 @@ def test_a_duplicate_waits_only_for_a_writer_of_its_row() -> None:
         assert stage.waits(stage.b, "INSERT INTO t VALUES (5, 7, 0) ON CONFLICT DO NOTHING")
         stage.a.run("COMMIT")
         assert stage.b.answers() == ["INSERT 0 1"]
+
+
+def test_a_duplicate_stops_waiting_when_the_write_of_its_row_is_undone() -> None:
+    with staged() as stage:
+        stage.a.run(f"SELECT FROM t WHERE id = 4 FOR UPDATE; SAVEPOINT s; {ADD(4)}")
+        assert stage.waits(stage.b, "INSERT INTO t VALUES (4, 7, 0) ON CONFLICT DO NOTHING")
+        stage.a.run("ROLLBACK TO s")
+        assert stage.b.answers() == ["INSERT 0 0"]
 
 
 def test_a_child_waits_only_for_a_committed_parent() -> None:

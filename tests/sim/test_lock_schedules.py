@@ -44,6 +44,8 @@ def test_random_schedules_go_as_in_postgresql(postgres: str, seed: int, first: i
         ours = [Simulated(servers[at % len(servers)]) for at in range(SESSIONS)]
         waits = 0
         for number in range(first, first + count):
+            for server in servers:
+                server.send(server.heartbeat)
             cluster.doubled = (Execute, StepResponse) if number % 2 else ()
             schedule = Schedule(1_000 * seed + number, ours, theirs)
             schedule.run()

@@ -658,7 +658,21 @@ class Participant:
                 self._fail_wait(active, self.row_locker.timed_out(active, blocker))
         if now % WOUND_AGAIN_TICKS == 0:
             self.wound_again(self.locks.waiting())
+            self._end_needless_waits()
         self.run()
+
+    def _end_needless_waits(self) -> None:
+        """Lets those try again who have waited for a row's writer, if the holders that remain have only locked it."""
+        for txn in self.locks.waiting():
+            active = self.active[txn] if self.locks.is_waiting(txn) else None
+            if (
+                active is not None
+                and active.is_weak
+                and needless_waits.is_needless(self.state, self.locks, self.active, active)
+            ):
+                active.stop_waiting(self.host.now)
+                self._granted.extend(self.locks.withdraw(txn))
+                self._lock(active)
 
     def _waits_only_for_disks(self, txn: bytes) -> bool:
         """Returns whether all holders that block `txn` only wait for their EndTxn to be applied. Such a holder has

@@ -88,6 +88,11 @@ def needless_locks(
     return set(contested) if planned.issuperset(contested) and _find(state, active, lookups) == expected else set()
 
 
+def is_needless(state: ShardState, locks: LockTable, others: Mapping[bytes, ActiveTxn], active: ActiveTxn) -> bool:
+    """Returns whether a queued step could be answered now."""
+    return bool(needless_locks(state, locks, others, active)) and evaluate_at_once(state, active) is not None
+
+
 def evaluate_at_once(state: ShardState, active: ActiveTxn) -> Evaluation | None:
     """Evaluates a step that has `needless_locks` on the event loop. Returns None if it writes, or takes too long."""
     if stale_names(state, active) is not None or not limits.may_run_inline(active.fragments):
