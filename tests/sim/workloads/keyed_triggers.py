@@ -1,10 +1,10 @@
 """Runs random READ COMMITTED transactions that update a row by its key, whose trigger logs each change.
 
 The trigger usually only writes, so the statement learns to lock its row without a snapshot. But now and then it reads
-a row that other transactions have locked, and these then update the same keys, or one that they have just inserted.
+a row that another transaction has locked. That one also inserts a key, and ends only after the update.
 
 *Invariants*: no update is lost, and each has one line in the log. The ids of a row's lines rise in the order of its
-updates. No transaction ends in a deadlock, because PostgreSQL would have none.
+updates. No update waits for that other transaction, because it would not in PostgreSQL.
 """
 
 from __future__ import annotations
@@ -55,19 +55,22 @@ class KeyedTriggerWorkload(ScriptedWorkload):
 
     def _client(self) -> Script:
         for _ in range(self._rounds):
-            driver = self._rng.choice(self.simulation.cluster.drivers()[:2])
-            txn = SqlTransaction(self.simulation, driver, Isolation.READ_COMMITTED)
+            drivers = self.simulation.cluster.drivers()[:2]
+            txn, holder = (
+                SqlTransaction(self.simulation, self._rng.choice(drivers), Isolation.READ_COMMITTED) for _ in range(2)
+            )
             try:
+                if self._rng.random() < 0.3:  # it keeps these locks until the update has ended
+                    yield from self._rows(holder, "UPDATE rates SET rate = rate + 1 WHERE id = 0")
+                    yield from self._rows(holder, "INSERT INTO stock VALUES (2, 0)")
                 yield from self._add_unit(txn, self._rng.choice((0, 0, 0, 1, 2)))
             except Failed:
                 txn.send(TxnOp.ROLLBACK)
+            holder.send(TxnOp.ROLLBACK)
 
     def _add_unit(self, txn: SqlTransaction, id: int) -> Script:
-        if self._rng.random() < 0.3:
-            yield from self._rows(txn, "UPDATE rates SET rate = rate + 1 WHERE id = 0")
-            yield from self._rows(txn, "INSERT INTO stock VALUES (2, 0) ON CONFLICT DO NOTHING")
         rows = yield from self._rows(txn, f"UPDATE stock SET units = units + 1 WHERE id = {id} RETURNING id")
-        require(bool(rows) or id == 2, INVARIANT, f"an update has missed the row {id}")
+        require(bool(rows) == (id != 2), INVARIANT, f"an update of the row {id} has found {rows}")
         txn.send(TxnOp.COMMIT)
         try:
             yield from self._response(txn)
