@@ -521,17 +521,18 @@ class LockTable:
         txn = waiter.txn
         for resource, mode in waiter.requested:
             holders = self._holders_of(resource, txn) if self._spilled else self._holders.get(resource)
-            is_wanted = resource in self._queues or bool(self.reservations)
-            if not holders and not is_wanted:
-                continue
-            target = self._target(txn, resource, mode)
             if holders:
+                target = self._target(txn, resource, mode)
                 if holders.get(txn) == target:
                     continue
                 for holder, held_mode in holders.items():
                     if holder != txn and CONFLICT[held_mode][target]:
                         return True
-            if is_wanted and self._ahead_of(waiter, resource, target):
+        # The queues come last, and that of a row before that of its table. All waiters for one row also queue at its
+        # table, where they do not conflict, so a search there would take quadratic time at each release.
+        for resource, mode in waiter.requested[::-1] if self._queues or self.reservations else ():
+            is_wanted = resource in self._queues or bool(self.reservations)
+            if is_wanted and self._ahead_of(waiter, resource, self._target(txn, resource, mode)):
                 return True
         return False
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import random
 from itertools import combinations, product
 
@@ -19,6 +20,19 @@ OTHER: Resource = (2, b"b")
 def acquire(locks: LockTable, txn: bytes, *request: tuple[Resource, Mode]) -> bool:
     """Uses the name as the priority, so `a` is older than `b`."""
     return locks.request(txn, txn, list(request))
+
+
+def test_the_work_of_a_release_grows_only_linearly_with_the_waiters_for_a_row() -> None:
+    def count_calls(waiters: int) -> int:
+        locks = LockTable()
+        names = [b"%04d" % number for number in range(1 + waiters)]
+        for txn in names:
+            acquire(locks, txn, (TABLE, Mode.IX), (ROW, Mode.X))
+        with cProfile.Profile() as profile:
+            assert locks.release(names[0]) == [names[1]]
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert count_calls(200) <= 5 * count_calls(50)
 
 
 # -- modes

@@ -20,7 +20,6 @@ from nodes.gateway.sessions.base.scheduler import RunQueue, Semaphore
 from nodes.gateway.tasks import Future
 from nodes.pgwire.errors import FatalError
 from txstore.errors import TooManyRequests, Unavailable
-from txstore.protocol.limits import MAX_SQL_CONNECTIONS
 from txstore.protocol.relay import RECHECK_INTERVAL_S, Account, CheckAccount
 
 MAX_USER_MEMORY_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
@@ -48,7 +47,6 @@ class UserState:
         self.spooled_bytes = 0  # of the messages that are recorded for a retry (retries.py)
         self.advisory_locks = 0  # how many its sessions hold
         self.lock_queues: dict[str, list[Future[None]]] = {}  # the sessions that wait for each advisory lock
-        self.requests = Semaphore(MAX_SQL_CONNECTIONS)
         self.admission = AdmissionQueue(tasks, backlog)
         # A user commits large notifications one at a time (notifications.py). The key says whether the session has an
         # interactive transaction. With a single semaphore, that could deadlock with a one-shot request that holds the

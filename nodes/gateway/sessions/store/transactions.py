@@ -183,7 +183,7 @@ class Transactions:
         is_paged = statement.page is not None
         snapshot.read_only = scope.is_read_only or is_paged or None
         snapshot.needs_ts = is_paged or scope.outlasts_statement
-        return self._with_permit([command], partial(self.requester.start, request, known))
+        return self._submit([command], partial(self.requester.start, request, known))
 
     def write(
         self, commands: Sequence[SqlCommand], statements: list[Statement], key: str, known: BoundStatement | None = None
@@ -192,14 +192,14 @@ class Transactions:
         request = self._new_request(statements)
         request.watcher = self._channel
         request.guard(key, self.locks.lock_fence)
-        return self._with_permit(commands, partial(self.requester.start, request, known))
+        return self._submit(commands, partial(self.requester.start, request, known))
 
     def look_up(self, command: SqlCommand, statement: Statement) -> Awaitable[Reply]:
         """Runs a read that the session needs for itself, at the block's snapshot if that has one."""
         request = self._new_request([statement])
         request.snapshot.read_only = True
         request.snapshot.as_of = self._time_of(self.block)
-        return self._with_permit([command], partial(self.requester.start, request))
+        return self._submit([command], partial(self.requester.start, request))
 
     def read_catalogs(self, command: SqlCommand, statements: list[Statement]) -> Awaitable[Reply]:
         """Works like `look_up` for queries of the system catalogs.
@@ -209,7 +209,7 @@ class Transactions:
         _check_size(statements)
         snapshot = str((self.block and self.block.snapshot) or self.settings[guc.AS_OF])
         message = Request(statements, self.settings.timeout_ms, True, as_of=snapshot, held_locks=self.locks.claims)
-        return self._with_permit([command], partial(self._ask_server, ReadCatalogs(self.user.account.id, message)))
+        return self._submit([command], partial(self._ask_server, ReadCatalogs(self.user.account.id, message)))
 
     async def _ask_server(self, question: ReadCatalogs) -> Reply:
         answer = self.user.link.call(question)
@@ -225,27 +225,17 @@ class Transactions:
             return as_of.AsOf(ts=scope.snapshot)
         return as_of.parse(self.settings[guc.AS_OF])
 
-    async def _with_permit(self, commands: Sequence[SqlCommand], start: Callable[[], Awaitable[Reply]]) -> Reply:
-        """Starts a request once it has a permit, because a user may run only so many at once (`UserState.requests`).
+    async def _submit(self, commands: Sequence[SqlCommand], start: Callable[[], Awaitable[Reply]]) -> Reply:
+        """Starts a request, and returns its reply.
 
         `commands` are those of its statements, so that the position of an error can refer to the client's text.
         """
         self.interrupts.begin_request()
-        # A session that holds locks needs no permit, because the requests that have the permits may be waiting for it.
-        needs_permit = not self.locks.claims and (self.block is None or self.block.txn is None)
-        if needs_permit and not (permit := self.user.requests.acquire()).is_done:
-            await self.interrupts.wait(permit)
         try:
-            if needs_permit:
-                self.interrupts.check_request()
-                self.user.check_memory_limit()  # the results of those before it may have used up the memory
             return with_decoded_results(await start())
         except StoreError as error:
             failed_index = max(0, min(error.info.statement, len(commands) - 1))
             raise commands[failed_index].locate_error(error) from None
-        finally:
-            if needs_permit:
-                self.user.requests.release()
 
     def on_committed(self, id: str) -> None:
         """Notes the commit of the transaction `id`. A request to cancel has then come too late."""
