@@ -188,6 +188,10 @@ class Store(Protocol):
     def advance(self, slot: int, epoch: int) -> None:
         """Marks an entry as applied in this local transaction. Raises ReplicaStopped unless `slot` is the next one."""
 
+    @property
+    def wants_sync(self) -> bool:
+        """Returns whether so much is written that a commit will soon sync the store, unless `sync` comes first."""
+
     def sync(self) -> int:
         """Makes all earlier commits durable and returns their applied slot. Returns 0 if that was not possible."""
 

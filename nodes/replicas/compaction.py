@@ -73,7 +73,7 @@ class Compaction:
     def _check_logs(self) -> None:
         """Compacts the logs that are ready, and syncs the store that has waited longest."""
         running = [group for group in self.driver.groups.values() if not group.stopped]
-        waiting = [group for group in running if not self._try_compact(group) or self._has_unsynced_spills(group)]
+        waiting = [group for group in running if not self._try_compact(group) or self._has_many_unsynced_pages(group)]
         if waiting and not self._is_syncing:
             self._sync(min(waiting, key=lambda group: group.sync_begun_at))
 
@@ -92,14 +92,15 @@ class Compaction:
             self.driver.wake()
         return group.synced_slot >= slot
 
-    def _has_unsynced_spills(self, group: Replica) -> bool:
-        """Returns whether the store needs a sync because a large transaction has spilled its uncommitted writes into
-        it.
+    def _has_many_unsynced_pages(self, group: Replica) -> bool:
+        """Returns whether the store needs a sync because much is written to it, as by a large transaction's spills.
 
         The sync runs in a thread. Without it, SQLite would checkpoint those many pages on the event loop (measured: 80
         ms for each shard, and all shards at about the same time).
         """
-        if not isinstance(group.machine, Shard) or not (group.machine.state.spilled or group.machine.state.discarded):
+        machine = group.machine
+        has_spills = isinstance(machine, Shard) and bool(machine.state.spilled or machine.state.discarded)
+        if not has_spills and not group.store.wants_sync:
             return False
         return group.applied_slot > group.synced_slot and self.driver.now - group.sync_begun_at >= CHECK_TICKS
 

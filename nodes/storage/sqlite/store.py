@@ -36,6 +36,8 @@ FORMAT = 7  # a file with another format number is refused
 PAGE_RECORDS = 500
 PAGE_BYTES = 256 << 10
 SHRINK_PAGES = 1_000  # `shrink` gives back at most this many, because it runs on the event loop
+SYNC_WAL_BYTES = 12 << 20  # a WAL of this size wants a checkpoint in a thread
+MAX_WAL_BYTES = 32 << 20  # at this size, the commit itself copies what those checkpoints have left
 COPY_SHARE = 0.8  # a copy may take this much of the free space
 
 _STATE_TABLE = """
@@ -66,7 +68,10 @@ class SqliteStore:
         self._applying = False  # true between `begin` and the commit or rollback
         self._failed = ""  # why the local transaction must not commit
         self.write_error = ""
+        self._wal_bytes = 0  # after the last commit
         try:
+            self._page_bytes: int = self._main.db.pragma("page_size")
+            self._main.db.set_wal_hook(self._on_wal_commit)  # this replaces SQLite's automatic checkpoints
             if not list(self._main.execute("SELECT 1 FROM sqlite_master WHERE name = 'engine_state'")):
                 self._bootstrap(tables)
             self._load()
@@ -270,6 +275,20 @@ class SqliteStore:
             self._main.execute("ROLLBACK")
 
     # -- syncing and copying
+    def _on_wal_commit(self, db: apsw.Connection, schema: str, frames: int) -> int:
+        """Notes the WAL's size, and limits it. SQLite begins it anew only after a checkpoint that no commit has
+        overtaken, which one in a thread cannot ensure.
+        """
+        self._wal_bytes = frames * self._page_bytes
+        if self._wal_bytes >= MAX_WAL_BYTES:
+            with suppress(apsw.Error):  # as in SQLite's own hook: the commit stands, and the next one tries again
+                db.wal_checkpoint(schema, apsw.SQLITE_CHECKPOINT_PASSIVE)
+        return apsw.SQLITE_OK
+
+    @property
+    def wants_sync(self) -> bool:
+        return self._wal_bytes >= SYNC_WAL_BYTES
+
     def sync(self) -> int:
         """Makes all earlier commits durable by a checkpoint. Returns their applied slot, or 0 if the checkpoint was
         incomplete. Raises SyncFailed if the disk refuses the sync.

@@ -52,7 +52,7 @@ def _group(code: int, first: int, last: int, bytes_each: int) -> Any:
     return SimpleNamespace(
         code=code, stopped="", log=log, applied_slot=last, synced_slot=last, sync_begun_at=0, applied_at=0,
         grown_bytes=0, machine=None,
-        transfer=SimpleNamespace(oldest_slot=lambda: None), store=SimpleNamespace(sync=lambda: last),
+        transfer=SimpleNamespace(oldest_slot=lambda: None), store=SimpleNamespace(sync=lambda: last, wants_sync=False),
         flush=lambda: None,
     )  # fmt: skip
 
@@ -149,6 +149,15 @@ def test_under_load_a_log_compacts_to_free_the_oldest_segment() -> None:
 
 def entries(first: int, last: int) -> list[Entry]:
     return [Entry(slot, 1, b"x") for slot in range(first, last + 1)]
+
+
+def test_a_store_with_many_written_pages_is_synced_although_its_log_is_short() -> None:
+    driver = Driver({BUSY: 1, IDLE: 1}, {BUSY: 10, IDLE: 10})
+    for group in driver.groups.values():
+        group.synced_slot = 0
+    driver.groups[BUSY].store.wants_sync = True
+    run_check(driver, [])
+    assert [group.synced_slot for group in driver.groups.values()] == [10, 0]
 
 
 def test_records_from_before_a_rewrite_are_ignored() -> None:

@@ -15,7 +15,7 @@ import pytest
 from nodes.core.engine import StoreBlocked
 from nodes.storage.sqlite.connection import PAGE_BYTES, set_page_format
 from nodes.storage.sqlite.engine import SqliteEngine
-from nodes.storage.sqlite.store import SqliteStore
+from nodes.storage.sqlite.store import MAX_WAL_BYTES, SqliteStore
 from nodes.storage.stores import SqliteStores
 
 TABLE = "CREATE TABLE note (at INTEGER PRIMARY KEY) STRICT;"
@@ -173,6 +173,21 @@ def test_a_store_that_cannot_grow_is_blocked_and_accepts_a_retry(tmp_path: Path)
     fill(store, 2)
     assert (store.applied, store.write_error) == (2, "")
     store.close()
+
+
+@pytest.mark.parametrize("syncs", [True, False])
+def test_a_commit_checkpoints_only_a_wal_that_no_sync_has_emptied(tmp_path: Path, syncs: bool) -> None:
+    with closing(SqliteStore(tmp_path / "s1.db", "CREATE TABLE note (text BLOB) STRICT;")) as store:
+        checkpoints = 0
+        for _ in range(MAX_WAL_BYTES // (4 << 20) + 2):
+            size = (tmp_path / "s1.db").stat().st_size
+            store.begin()
+            store._apply("INSERT INTO note VALUES (zeroblob(4 << 20))")
+            store.commit()
+            checkpoints += (tmp_path / "s1.db").stat().st_size > size
+            if syncs and store.wants_sync:
+                store.sync()
+        assert checkpoints == (0 if syncs else 1)
 
 
 def test_a_long_write_reports_its_progress(tmp_path: Path) -> None:
