@@ -51,7 +51,7 @@ class Bulk(Family):
         return [machine for machine in machines if isinstance(machine, Shard) and machine.leadership is not None]
 
     def discarded(self) -> int:
-        return sum(len(spills) for leader in self.leaders() for spills in leader.state.discarded.values())
+        return sum(len(leader.state.engine.discarded()) for leader in self.leaders())
 
     def locks_in_memory(self) -> int:
         return max(leader.leadership.participant.locks.count_locked() for leader in self.leaders())
