@@ -24,8 +24,8 @@ CREATE INDEX ON t (id) WHERE field(t) > 0
 ALTER TABLE t RENAME a TO b
 ALTER TABLE t RENAME b TO a
 CREATE FUNCTION tools.again(a TEXT) RETURNS TEXT IMMUTABLE SET search_path = tools LANGUAGE plpgsql AS $$BEGIN RETURN same(a); END$$
-CREATE TABLE g (a TEXT, b TEXT GENERATED ALWAYS AS (a || tools.again('a')) STORED) -- refused
-CREATE INDEX ON t (a) WHERE a > plus(1) -- refused
+CREATE TABLE folded (a TEXT, b TEXT GENERATED ALWAYS AS (a || tools.again('a')) STORED)
+INSERT INTO folded VALUES ('x') RETURNING b
 CREATE TABLE g (a TEXT, b TEXT GENERATED ALWAYS AS (tools.again(a)) STORED)
 INSERT INTO g VALUES ('x')
 SELECT rank() OVER (), * FROM g
