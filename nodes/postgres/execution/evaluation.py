@@ -16,11 +16,11 @@ See docs/architecture/sql.md#gathered-statements.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
 from functools import cached_property, partial
 from itertools import chain
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -87,28 +87,16 @@ class PreparedPlan:
     """Holds what follows from a plan and the catalog, once the plan's entries are loaded.
 
     `enter` has the commands that come last before the client's text, or is None if the plan cannot run as a pipeline.
+    The attributes after `runs` are None until a run has needed them. A run of code has a `PreparedPlan` of its own.
     """
 
     def __init__(self, enter: tuple[Command, ...] | None) -> None:
         self.enter = enter
         self.runs = 0
-        self.derived: dict[object, Any] = {}  # see `_per_plan`
-
-
-def _per_plan[T](method: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Decorates a method of `Evaluation` whose value is the same in all runs of a `PreparedPlan` that may write.
-
-    A run of code has a `PreparedPlan` of its own.
-    """
-
-    def remembered(self: Evaluation) -> T:
-        derived = self._prepared.derived
-        key = method, bool(self._written)
-        if key not in derived:
-            derived[key] = method(self)
-        return cast("T", derived[key])
-
-    return remembered
+        self.first_commands: Sequence[Command] | None = None
+        self.written_queries: Sequence[Command] | None = None
+        self.changes_queries: Sequence[Command] | None = None  # of a pipeline
+        self.acting_roles: set[int] | None = None
 
 
 class GatherResult(msgspec.Struct, array_like=True):
@@ -302,7 +290,8 @@ class Evaluation:
         database = self._database
         prepare = partial(self._prepared_plan, entries)
         plan_id = self._work.plan_id if self._may_pipeline else 0
-        self._prepared = prepared = database.derived((PreparedPlan, plan_id), prepare) if plan_id else prepare()
+        key = PreparedPlan, plan_id, self._work.is_dry_run
+        self._prepared = prepared = database.derived(key, prepare) if plan_id else prepare()
         self._is_repeated = prepared.runs > 0
         prepared.runs += 1
         self._enter = prepared.enter if prepared.enter is not None and self._fits_pipeline() else None
@@ -606,13 +595,16 @@ class Evaluation:
         self._marked_rows = [next(in_order) for _ in self._work.marked_tables]
         return before
 
-    @_per_plan
     def _written_queries(self) -> Sequence[Command]:
-        return [Command(loader.select_all_sql(stored.table, stored.indexes)) for stored in self._written]
+        if self._prepared.written_queries is None:
+            queries = [loader.select_all_sql(stored.table, stored.indexes) for stored in self._written]
+            self._prepared.written_queries = list(map(Command, queries))
+        return self._prepared.written_queries
 
-    @_per_plan
     def _first_commands(self) -> Sequence[Command]:
-        return commands_of(self._begin_sql())
+        if self._prepared.first_commands is None:
+            self._prepared.first_commands = commands_of(self._begin_sql())
+        return self._prepared.first_commands
 
     def _fill_by_pipeline(self, queries: list[Command], enter: Sequence[Command]) -> list[Result]:
         """Fills the tables, and returns the results of the `queries` on them. It also sends the commands that follow,
@@ -805,12 +797,12 @@ class Evaluation:
 
     def _changes_queries(self) -> Sequence[Command]:
         """Returns the queries for the rows of the written tables, and last the one whether they have any."""
-        return self._limited_queries(self._max_compared_rows) if self._enter is None else self._pipelined_queries()
-
-    @_per_plan
-    def _pipelined_queries(self) -> Sequence[Command]:
-        """A pipeline has the same limit for all runs, so that they share its prepared statements."""
-        return self._limited_queries(MAX_CHANGED_ROWS + loader.ANALYSED_ROWS)
+        if self._enter is None:
+            return self._limited_queries(self._max_compared_rows)
+        # A pipeline has the same limit for all runs, so that they share its prepared statements.
+        if self._prepared.changes_queries is None:
+            self._prepared.changes_queries = self._limited_queries(MAX_CHANGED_ROWS + loader.ANALYSED_ROWS)
+        return self._prepared.changes_queries
 
     def _limited_queries(self, limit: int) -> Sequence[Command]:
         names = [stored.table.sql_name for stored in self._written]
@@ -872,9 +864,11 @@ class Evaluation:
     def _may_have_replaced_rows(self) -> bool:
         return self._plan.may_replace_rows or self._plan.runs_code
 
-    @_per_plan
     def _acting_roles(self) -> set[int]:
-        return permission_checks.acting_roles(self._database, self._plan, self._used_entries())
+        if self._prepared.acting_roles is None:
+            entries = self._used_entries()
+            self._prepared.acting_roles = permission_checks.acting_roles(self._database, self._plan, entries)
+        return self._prepared.acting_roles
 
 
 def encoded_steps(context: ReadContext, changed: list[TableDelta], shown_keys: Sequence[int] = ()) -> list[msgspec.Raw]:
