@@ -232,7 +232,8 @@ class StatementRun:
         bound_statements = self.bound_statements
         if bound_statements[0].is_explained and explain.adapt_to_isolation(first, bound_statements[0]):
             raise Restart(Reason.TOO_LARGE)
-        search = isolation.choose_search(first.isolation, bound_statements, self._abandoned)
+        expects_own_rows = partial(needs_only_own_rows, self._gateway, access)
+        search = isolation.choose_search(first.isolation, bound_statements, self._abandoned, expects_own_rows)
         if search is not Search.IN_SNAPSHOT:
             return search
         # Only a gathered plan can search a snapshot, and the restart in pages makes one.
@@ -243,9 +244,6 @@ class StatementRun:
                 bound.fragments = {}  # they would lock what they search
                 # The seed is fixed here, so that a run in a new snapshot gets the same random values.
                 gathered.random_seed = gathered.random_seed.completed(self._gateway.statements.seed().hex())
-        is_first_try = len(bound_statements) == 1 and not self._abandoned
-        if is_first_try and needs_only_own_rows(self._gateway, access, bound_statements[0]):
-            return Search.BY_KEY
         return search
 
     async def _run_triggers(self, access: LockingAccess, running: Statement) -> Results:
@@ -313,9 +311,9 @@ class StatementRun:
             case Reason.ROW_CHANGED | Reason.SEARCH_ABANDONED if search is not None:
                 self._abandoned.append(search)
                 await access.release_statement(self._deadline)
-                if search is Search.BY_KEY and _runs_code(self.bound_statements[0]):
-                    self._search = None
-                    return True  # it keeps its plan, which has the seed of its random values
+                self._search = None
+                self._is_planned = search is Search.BY_KEY  # a search of a snapshot has dropped the plans' fragments
+                return True
             case Reason.NOT_SHORT:
                 pass
             case Reason.TOO_LARGE if access.has_ended and isinstance(failure, TooLarge):

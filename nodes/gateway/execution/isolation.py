@@ -49,18 +49,26 @@ class Search(Enum):
     UNDER_LOCKS = auto()  # it locks all that it searches
 
 
-def choose_search(level: Isolation, bound_statements: list[BoundStatement], abandoned: list[Search]) -> Search:
-    """Returns the way for the next run of the statements, given those that have been `abandoned`."""
-    gathered = bound_statements[0].gathered
-    is_paged = gathered is not None and gathered.page is not None
+def choose_search(
+    level: Isolation,
+    bound_statements: list[BoundStatement],
+    abandoned: list[Search],
+    needs_only_own_rows: Callable[[BoundStatement], bool],
+) -> Search:
+    """Returns the way for the next run of the statements, given those that have been `abandoned`.
+
+    `needs_only_own_rows` tells whether a statement with code is expected to use only the rows whose keys it names.
+    """
+    first = bound_statements[0]
+    is_paged = first.gathered is not None and first.gathered.page is not None
     # The pages of a result are separate calls, which fit together only under locks.
     if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
         return Search.UNDER_LOCKS
     if all(map(is_plain_query, bound_statements)):
         return Search.WITHOUT_LOCKS
-    if len(bound_statements) == 1 and _only_adds_rows(bound_statements[0]):
+    if len(bound_statements) == 1 and _only_adds_rows(first):
         return Search.UNDER_LOCKS
-    if len(bound_statements) == 1 and not abandoned and searches_by_key(bound_statements[0]):
+    if len(bound_statements) == 1 and not abandoned and (searches_by_key(first) or needs_only_own_rows(first)):
         return Search.BY_KEY
     return Search.IN_SNAPSHOT
 

@@ -110,8 +110,9 @@ class Execution:
         """Prepares for runs that may use temporary files.
 
         From now on, the number of rows in memory has a limit even for one page of a result, and `gathered` is a copy
-        that the runs may change.
+        that the runs may change. The original keeps the seed, so that a restart gets the same random values.
         """
+        self.gathered.random_seed = self.gathered.random_seed.completed(self.gateway.statements.seed().hex())
         self.gathered = msgspec.structs.replace(self.gathered, page=None)
         self.context = msgspec.structs.replace(self.context, max_rows=self.gateway.host.constants.gather_rows)
 
