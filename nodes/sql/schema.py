@@ -339,7 +339,7 @@ class Ancestry(msgspec.Struct, array_like=True, frozen=True):
     columns: tuple[ColumnAncestry, ...]
 
 
-class TableDef(msgspec.Struct, array_like=True, frozen=True):
+class TableDef(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
     """Describes an entry of the catalog, which may be any kind of schema object.
 
     `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `short_name`.

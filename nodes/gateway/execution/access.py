@@ -40,7 +40,7 @@ from nodes.gateway.tasks import Future
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes
-from nodes.sql.gather.changes import TableDelta, TableWriter
+from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_check
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.read_fragments import together
@@ -48,7 +48,7 @@ from nodes.sql.gather.rows import Row
 from nodes.sql.locks import Lock, LockMode, WaitPolicy
 from nodes.sql.plans.bound import BoundStatement, GatherStatement
 from nodes.sql.plans.gathered import TriggerEvent
-from nodes.sql.schema import NO_LAYER, CatalogLayer, ConstraintTiming, SequenceState
+from nodes.sql.schema import NO_LAYER, CatalogLayer, ConstraintTiming, SequenceState, TableDef
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol import notifications
 from txstore.protocol.effects import Effect, EffectKind, compacted
@@ -97,7 +97,7 @@ class _SavedState(NamedTuple):
     catalog: PrivateCatalog | None
     effects: list[Effect]
     triggers: DeferredEvents | None
-    buffered: list[tuple[TableWriter, Row]]
+    buffered: list[tuple[TableDef, Row]]
 
 
 async def across_splits[T](host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
@@ -308,7 +308,7 @@ class LockingAccess(ShardAccess):
         self.catalog: PrivateCatalog | None = None  # once it has changed the schema
         self.written: frozenset[tuple[str, int]] = frozenset()  # the (shard, table id) pairs that it has written
         self.triggers: DeferredEvents | None = None
-        self.buffered: list[tuple[TableWriter, Row]] = []  # index entries, each with its index's writer
+        self.buffered: list[tuple[TableDef, Row]] = []  # index entries, each with its index
         self.deferred: list[ConstraintCheck] = []
         self.modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
         self._saved: dict[str, _SavedState] = {}  # by the name of the savepoint
@@ -441,7 +441,7 @@ class LockingAccess(ShardAccess):
 
     def refuse_buffered(self, parts: FragmentsByShard) -> None:
         """Raises Restart if these fragments read or delete in an index that has buffered entries."""
-        indexes = {writer.table.id for writer, _ in self.buffered}
+        indexes = {index.id for index, _ in self.buffered}
         for fragments in parts.values():
             for fragment in fragments:
                 if not fragment.is_insert and any(table in indexes for table, _ in fragment.tables):
@@ -468,11 +468,11 @@ class LockingAccess(ShardAccess):
 
     def _buffered_step(self) -> FragmentsByShard:
         """Returns the step that writes the buffered entries. They are routed only now, in case a shard has split."""
-        writers = {writer.table.id: writer for writer, _ in self.buffered}
-        deltas = {id: TableDelta(writer.table) for id, writer in writers.items()}
-        for writer, entry in self.buffered:
-            deltas[writer.table.id].added.append(entry)
-        return together(changes.steps(ReadContext(0, self._host.shards), list(deltas.values()), writers))
+        indexes = {index.id: index for index, _ in self.buffered}
+        deltas = {id: TableDelta(index) for id, index in indexes.items()}
+        for index, entry in self.buffered:
+            deltas[index.id].added.append(entry)
+        return together(changes.steps(ReadContext(0, self._host.shards), list(deltas.values())))
 
     async def run_and_prepare(self, reads: FragmentsByShard, deadline: int) -> Rows:
         """Runs a step that waits for no lock, writes the buffered entries, and tentatively prepares all shards.

@@ -99,7 +99,7 @@ class Piece:
 
 
 class TableWriter:
-    """Builds the fragments that write rows of one table or index by their keys. An inline plan keeps its writers."""
+    """Builds the fragments that write rows of one table or index by their keys. Get it from `writer_of`."""
 
     def __init__(self, table: TableDef) -> None:
         self.table = table
@@ -201,23 +201,22 @@ class TableWriter:
         return fragment
 
 
-_writer_of = lru_cache(maxsize=read_fragments.MAX_CACHED_TABLES)(TableWriter)
+writer_of = lru_cache(maxsize=read_fragments.MAX_CACHED_TABLES)(TableWriter)
 
 
 def steps(
     context: ReadContext,
     changes: Sequence[TableDelta],
-    writers: dict[int, TableWriter] | None = None,
     shown_keys: Sequence[int] = (),
 ) -> list[FragmentsByShard]:
-    """Returns the steps that write the changes. Each one is small enough for a shard. `writers` has that of each
-    table by its id, if the caller keeps them. `shown_keys` is that of `GatherPlan`."""
+    """Returns the steps that write the changes. Each one is small enough for a shard. `shown_keys` is that of
+    `GatherPlan`."""
     deletions: list[Piece] = []
     updates: list[Piece] = []
     insertions: list[Piece] = []
     shown_tables = [delta.table.name for delta in changes if delta.table.id in shown_keys]
     for delta in changes:
-        writer = _writer_of(delta.table) if writers is None else writers[delta.table.id]
+        writer = writer_of(delta.table)
         # An update may keep its keys, so it asks only for NX (FOR NO KEY UPDATE). The shard sees which keys really
         # change, and takes X for those.
         mode = LockMode.NX if (delta.added and delta.removed) or delta.may_exist else LockMode.X

@@ -20,7 +20,7 @@ from nodes.sql import sequences
 from nodes.sql.binding import MAX_KEY_BYTES, KeyRouter
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import changes, indexes, rows
-from nodes.sql.gather.changes import TableDelta, TableWriter
+from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.read_context import FragmentsByShard, ReadContext
 from nodes.sql.gather.read_fragments import by_keys, together
@@ -42,10 +42,7 @@ HIDDEN_KEY_CHOICES = 32  # this many keys are tried for each row, to find one on
 
 
 class WriteOperators:
-    """Turns the changed rows of a plan's table into changes of its indexes, and into checks of its foreign keys.
-
-    `writers` has a `TableWriter` for the table and for each of its `indexes`, by their ids.
-    """
+    """Turns the changed rows of a plan's table into changes of its indexes, and into checks of its foreign keys."""
 
     def __init__(self, plan: GatherPlan, inline_plan: InlineInsert | InlineUpdate | InlineChange) -> None:
         stored = plan.tables[plan.written[0]]
@@ -54,7 +51,6 @@ class WriteOperators:
         if not isinstance(inline_plan, InlineInsert):
             self.indexes = [stored.indexes[position] for position in inline_plan.indexes]
         self.router = KeyRouter(self.table, inline_plan.route) if isinstance(inline_plan, InlineUpdate) else None
-        self.writers = {table.id: TableWriter(table) for table in [self.table, *self.indexes]}
         self._sized = inline_plan.sized
         self._no_entries = {
             index.id: TableDelta(index) for position in plan.written for index in plan.tables[position].indexes
@@ -65,7 +61,7 @@ class WriteOperators:
 
         For an update, `change` has the old and the new version of a row at the same position. Raises NeedsPostgres.
         """
-        if max(len(change.added), len(change.removed)) * len(self.writers) > MAX_ENTRIES:
+        if max(len(change.added), len(change.removed)) * (1 + len(self.indexes)) > MAX_ENTRIES:
             raise NeedsPostgres("it writes too many rows")
         for row in change.added:
             keys = [row[column].encode() if isinstance(row[column], str) else row[column] for column in self._sized]
@@ -129,7 +125,7 @@ class InsertRun(PlanRun):
         self.skips_conflicts = False  # it first looks for the rows that ON CONFLICT DO NOTHING leaves out
         self.preferred_shards: Collection[str] = ()  # for rows with a hidden key
         self.may_buffer = False
-        self.buffered: list[tuple[TableWriter, Row]] = []  # the index entries that it has left to the caller
+        self.buffered: list[tuple[TableDef, Row]] = []  # the index entries that it has left to the caller
         self.added: list[Row] = []
         self._insert = inline_plan
         self._seed = seed
@@ -162,17 +158,16 @@ class InsertRun(PlanRun):
 
     def steps(self, deltas: list[TableDelta]) -> list[FragmentsByShard]:
         """Returns the steps that write what `evaluate` has returned, and sets the `checks`."""
-        writers = self._operators.writers
         self.added = deltas[0].added
         self.row_count = len(self.added)
         self.checks = self._operators.checks(self.context, self.gathered.plan, deltas[0])
         written_now = deltas[:1]
         for delta in deltas[1:]:
             if self.may_buffer and not indexes.detail_of(delta.table).is_unique:
-                self.buffered += [(writers[delta.table.id], entry) for entry in delta.added]
+                self.buffered += [(delta.table, entry) for entry in delta.added]
             else:
                 written_now.append(delta)
-        return changes.steps(self.context, written_now, writers, self.gathered.plan.shown_keys)
+        return changes.steps(self.context, written_now, self.gathered.plan.shown_keys)
 
     def _valid_rows(self) -> list[Row]:
         """Computes the new rows, each followed by its RETURNING. Raises NeedsPostgres if one violates a constraint."""
@@ -200,7 +195,7 @@ class InsertRun(PlanRun):
         Any such number will do. So it tries several for each row, and takes the first whose hash falls on one of the
         `preferred_shards`, which keeps the commit on few shards.
         """
-        writer = self._operators.writers[self._operators.table.id]
+        writer = changes.writer_of(self._operators.table)
         for row_number, row in enumerate(added):
             for number in range(row_number * HIDDEN_KEY_CHOICES, (row_number + 1) * HIDDEN_KEY_CHOICES):
                 row[writer.table.primary_key[0]] = self._seed + number.to_bytes(3, "big")
@@ -282,7 +277,7 @@ class ChangeRun(PlanRun):
             self.result = evaluation.select(plan, returning, search.values, returned)
         deltas = [change, *operators.index_deltas(change)]
         self.checks = operators.checks(self.context, plan, change)
-        for step in changes.steps(self.context, deltas, operators.writers, plan.shown_keys):  # noqa: UP028
+        for step in changes.steps(self.context, deltas, plan.shown_keys):  # noqa: UP028
             yield step
         yield {}
 
@@ -320,7 +315,7 @@ class UpdateRun(PlanRun):
         self.row_count = len(change.added)
         self.checks = operators.checks(self.context, self.gathered.plan, change)
         deltas = operators.index_deltas(change)
-        steps = changes.steps(self.context, deltas, operators.writers, self.gathered.plan.shown_keys)
+        steps = changes.steps(self.context, deltas, self.gathered.plan.shown_keys)
         if changes.rekeyed_rows(operators.table, deltas):
             locks = [lock if lock.is_intention else Lock(lock.table, lock.key, LockMode.X) for lock in self._locks]
             locking = Fragment(self.context.statement, "", [], old.tables, locks, False, point=True)
