@@ -300,12 +300,10 @@ class InteractiveTxn:
         if statements[0].is_copy:
             statements = await with_insert(gateway, statements, self.user, deadline)
         reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
-        adopted = None
-        if known is not None and reads_latest and access.catalog is None:
-            adopted = gateway.statements.adopt(known, statements, self.user)
-        bound_statements = adopted or await gateway.statements.plan(
-            statements, self._now_us, self.user, deadline, 0, access.catalog, reads_latest
-        )
+        run = StatementRun(gateway, statements, self.user, deadline, reads_latest)
+        if known is None or access.catalog is not None or not run.adopt(known):
+            await run.plan(self._now_us, access.catalog)
+        bound_statements = run.bound_statements
         self.record.waterfall.on_planned(text_of(bound_statements), self._host.env.clock_us() - begun_us)
         if not reads_latest and not self._repeatable_ts:
             await gateway.attempts.fetch_timestamp(deadline)
@@ -321,7 +319,6 @@ class InteractiveTxn:
                 self.session.lock_timeout_ms = statements[0].lock_timeout_ms
                 await access.flush(deadline)
             if bound_statements[0].kind != PlanKind.DDL:
-                run = StatementRun(gateway, statements, self.user, deadline, bound_statements)
                 return await run.run(access, self._now_us, self._on_planned, partial(replay, self._begin_ddl))
             self._on_planned(bound_statements)
             return await self._begin_ddl().run(statements, self._now_us, deadline)

@@ -196,11 +196,9 @@ class OneShotRequest:
 
         `known` is the plan of the only one, if its session has recognized the text (known_statements.py).
         """
-        gateway = self._gateway
-        planned = None
-        if known is not None and self.snapshot.reads_latest:
-            planned = gateway.statements.adopt(known, statements, self.user)
-        self._run = run = StatementRun(gateway, statements, self.user, self.deadline, planned)
+        self._run = run = StatementRun(self._gateway, statements, self.user, self.deadline, self.snapshot.reads_latest)
+        if known is not None:
+            run.adopt(known)
         return run.run_alone(self.snapshot, partial(self._write, run))
 
     def reply_to(self, outcome: Outcome) -> Reply:
@@ -367,9 +365,7 @@ class OneShotRequest:
         else:
             on_planned = partial(self._on_planned, run, access.session.txn)
             replay_ddl = partial(replay, partial(self._begin_ddl, access))
-            # The attempt has a run of its own, because this task may still go on after the next attempt has begun.
-            steps = StatementRun(self._gateway, statements, self.user, self.deadline, run.bound_statements)
-            results = await steps.run(access, now_us, on_planned, replay_ddl)
+            results = await run.for_attempt().run(access, now_us, on_planned, replay_ddl)
         await self._before_commit(access, now_us, None if is_ddl else statements[0])
         if access.notices or access.fired_effects:
             results[-1] = extended(results[-1], access.notices, access.fired_effects)

@@ -39,6 +39,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.limits import MAX_BYTES
+from nodes.gateway.catalog.private import PrivateCatalog
 from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import (
     LockingAccess,
@@ -103,8 +104,8 @@ Replay = Callable[[Statement, Recording, int, int], Awaitable[list[Effect] | Rep
 class StatementRun:
     """Takes the `statements` of one call from their texts to their results, for `user` and until the tick `deadline`.
 
-    It owns their plans and their restarts. `bound_statements` are the first plans, if the caller has them, and later
-    the latest ones. The coroutines raise the StoreError for the client.
+    It owns their plans, of which `bound_statements` are the latest, and their restarts. `reads_latest` is as in
+    `StatementProcessor.plan`. The coroutines raise the StoreError for the client.
     """
 
     def __init__(
@@ -113,19 +114,44 @@ class StatementRun:
         statements: list[Statement],
         user: int,
         deadline: int,
-        bound_statements: list[BoundStatement] | None = None,
+        reads_latest: bool = False,
     ) -> None:
         self.statements = statements
-        self.bound_statements = bound_statements or []
+        self.bound_statements: list[BoundStatement] = []
         self.now_us = 0  # the time that now() shows; outside a transaction, that of its latest plans
-        self._is_planned = bool(bound_statements)  # the next run can use `bound_statements`
-        self._given = statements, self.bound_statements
+        self._is_planned = False  # the next run can use `bound_statements`
+        self._given = statements, self.bound_statements  # as they were before their first run in a transaction
+        self._reads_latest = reads_latest
         self._gateway = gateway
         self._user = user
         self._deadline = deadline
         self._search: Search | None = None  # how the next run finds its rows in a transaction; None until it is chosen
         self._abandoned: list[Search] = []  # the ways that have failed
         self._outdated_snapshots = 0
+
+    # -- the first plans, which the first run makes unless it gets them in one of these ways
+
+    def adopt(self, known: BoundStatement) -> bool:
+        """Takes the plan that a session has for its only statement. Returns False if that cannot be used."""
+        if not (self._reads_latest and self._gateway.statements.adopt(known, self.statements, self._user)):
+            return False
+        self.bound_statements = [known]
+        self._is_planned = True
+        return True
+
+    async def plan(self, now_us: int, catalog: PrivateCatalog | None) -> None:
+        """Plans the statements for a transaction, which has a private `catalog` if it has changed the schema."""
+        self.bound_statements = await self._gateway.statements.plan(
+            self.statements, now_us, self._user, self._deadline, 0, catalog, self._reads_latest
+        )
+        self._is_planned = True
+
+    def for_attempt(self) -> StatementRun:
+        """Returns a run with the same plans, for the steps of one attempt. These may go on after the next has begun."""
+        steps = StatementRun(self._gateway, self.statements, self._user, self._deadline, self._reads_latest)
+        steps.bound_statements = self.bound_statements
+        steps._is_planned = True
+        return steps
 
     # -- outside a transaction
 
@@ -185,6 +211,7 @@ class StatementRun:
         access.note_context(first.context)
         if first.fires_triggers:
             return self._run_triggers(access, first)
+        self._given = self.statements, self.bound_statements
         searcher = Searcher(self._gateway, access, self._user, self._deadline)
         searcher.executor.running = first
         searcher.executor.may_replay = replay is not None and len(self.statements) == 1
@@ -196,12 +223,7 @@ class StatementRun:
         access = searcher.access
         executor = searcher.executor
         if not self._is_planned:
-            # A client's statement that is planned again leaves its grants to the shards, as its first plan did.
-            reads_latest = bool(self._given[1]) and not access.repeatable_ts
-            self.bound_statements = await self._gateway.statements.plan(
-                self.statements, self.now_us, self._user, self._deadline, 0, access.catalog, reads_latest
-            )
-            self._is_planned = True
+            await self.plan(self.now_us, access.catalog)
         search = self._search
         if search is None:
             if on_planned is not None:

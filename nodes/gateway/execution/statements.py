@@ -145,15 +145,15 @@ class StatementProcessor:
                 await self._refresh_roles(statements, user, deadline)
                 is_current = True
 
-    def adopt(self, known: BoundStatement, statements: list[Statement], user: int) -> list[BoundStatement] | None:
-        """Works like `plan` for one statement whose plan is `known`. Returns None if it needs `plan` all the same.
+    def adopt(self, known: BoundStatement, statements: list[Statement], user: int) -> bool:
+        """Works like `plan` for one statement whose plan is `known`. Returns False if it needs `plan` all the same.
 
         A known plan leaves the grants to the shards, so the caller must read the latest rows, in the committed catalog.
         """
         if self._access_level(statements, user) is None:
-            return None
+            return False
         add_options(known, statements[0])
-        return [known]
+        return True
 
     async def wait_for_conversion(self, error: ErrorInfo, deadline: int, catalog_ts: int = 0) -> None:
         """Pauses a statement that needs a definition of an earlier version (ddl/conversion.py), or raises its error."""
