@@ -173,3 +173,13 @@ def test_a_first_write_is_answered_only_with_its_priority_so_that_later_transact
     assert (first.answers(), second.has_answered) == (["UPDATE 1"], False)
     first.run("ROLLBACK")
     assert second.answers() + second.run("ROLLBACK") == ["UPDATE 1", "ROLLBACK"]
+
+
+def test_an_advisory_lock_asks_for_the_catalog_once_and_its_fence_needs_no_timestamp(client: Client) -> None:
+    session = SimServer(client.cluster).connect()
+    counts = []
+    for n in ROWS:
+        texts = ["BEGIN", f"SELECT pg_advisory_xact_lock({n})", RENAME(n), "COMMIT"]
+        counts.append([session.rounds(text) for text in texts])
+    _, lock, _, commit = map(max, zip(*counts[1:], strict=True))  # the first ones make the plans
+    assert (lock, commit) == (5, 8)

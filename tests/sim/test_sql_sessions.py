@@ -384,6 +384,15 @@ def test_an_advisory_lock_fences_a_schema_change_outside_a_transaction(sql: str)
         assert successor.run(sql)[0].startswith(sql.split()[0])
 
 
+def test_a_commit_fails_if_another_session_has_got_its_advisory_lock_meanwhile() -> None:
+    with two_sessions() as (cluster, session, successor):
+        session.run(f"BEGIN; SELECT pg_advisory_xact_lock(1); {ADD}")
+        Client(cluster, 1).rounds("UPDATE txstore_locks SET expires = 1")
+        assert successor.run("SELECT pg_try_advisory_lock(1)") == [["t"], "SELECT 1"]
+        assert session.run("COMMIT") == ["55000"]
+        assert successor.run(BY_KEY) == only(0)
+
+
 def test_a_listener_ends_when_notifications_may_be_lost() -> None:
     with two_sessions() as (cluster, listener, sender):
         listener.run("LISTEN news")

@@ -155,18 +155,19 @@ def claim_of(lease: str) -> str:
     return lease[:16]
 
 
-def conditions_of(fence: LockFence) -> list[Statement]:
-    """Returns the conditions of a request or a commit that check the lock fence."""
+def conditions_of(fence: LockFence, may_be_expired: bool = False) -> list[Statement]:
+    """Returns the conditions of a request or a commit that check the lock fence.
+
+    If a lease `may_be_expired`, it counts until a grant deletes it. That is as safe, and saves asking for the time.
+    """
     if isinstance(fence, tuple):
         leases = fence
     else:
         leases = () if fence == "" else (fence,)
-    return [
-        _with_timestamp(
-            library_sql.LOCK_FENCE, _parse_lease(lease if isinstance(lease, str) else lease.lease), expect_rows=1
-        )
-        for lease in leases
-    ]
+    keys = [_parse_lease(lease if isinstance(lease, str) else lease.lease) for lease in leases]
+    if may_be_expired:
+        return [Statement(library_sql.LOCK_FENCE, [*key, 0], expect_rows=1, is_internal=True) for key in keys]
+    return [_with_timestamp(library_sql.LOCK_FENCE, key, expect_rows=1) for key in keys]
 
 
 def check_text(what: str, text: object, may_be_empty: bool = False) -> None:

@@ -40,6 +40,7 @@ class RequestSnapshot:
         self.may_commit = True  # otherwise a SELECT that turns out to write or lock fails
         self.has_key = False  # see `OneShotRequest.guard`
         self.has_conditions = False
+        self.has_current_catalog = False  # see `StatementProcessor.plan`
         self.access: SnapshotAccess | None = None
         self.catalog_ts = 0  # of the plans, as in `StatementProcessor.plan`
         self.is_cancelled = False
@@ -77,7 +78,7 @@ class RequestSnapshot:
         if self.as_of is not None:
             return self._plan_as_of(statements, now_us, self.as_of.ts)
         return self._gateway.statements.plan(
-            statements, now_us, self._user, self._deadline, reads_latest=self.reads_latest
+            statements, now_us, self._user, self._deadline, 0, None, self.reads_latest, self.has_current_catalog
         )
 
     async def _plan_as_of(self, statements: list[Statement], now_us: int, ts: int) -> list[BoundStatement]:

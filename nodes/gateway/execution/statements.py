@@ -112,17 +112,19 @@ class StatementProcessor:
         catalog_ts: int = 0,
         private: PrivateCatalog | None = None,
         reads_latest: bool = False,
+        is_current: bool = False,
     ) -> list[BoundStatement]:
         """Returns the statements planned, and bound to their parameters. `now_us` is the time that now() shows.
 
         With `catalog_ts`, it uses the catalog as of that timestamp; 0 means today's. A transaction that has changed the
         schema passes its `private` one. If the caller `reads_latest` rows, their shards can confirm the role's
-        privileges. Otherwise that takes a round to `s0`.
+        privileges. Otherwise that takes a round to `s0`, unless this node's catalog `is_current`, because it has
+        caught up since the client sent the statements.
         """
         level = self._access_level(statements, user)
         if level is None:  # a newer catalog may know the role
             await self._refresh_roles(statements, user, deadline)
-        is_current = level is None  # whether the catalog has caught up with `s0` during this call
+            is_current = True
         statements = await self._completed(statements, deadline)
         while True:
             prepared = None if catalog_ts else self._bind_inline(statements, now_us, private)
@@ -140,6 +142,8 @@ class StatementProcessor:
             elif prepared is not None and (
                 is_current or _leave_to_shards(prepared, level, reads_latest and private is None)
             ):
+                if is_current and reads_latest:
+                    _spare_plan_checks(prepared.bound_statements)
                 return self._permitted(statements, prepared, user)
             else:
                 await self._refresh_roles(statements, user, deadline)
@@ -436,6 +440,13 @@ def _leave_to_shards(prepared: PreparedRequest, level: AccessLevel | None, may_c
         if needs_grants:
             bound.have_shards_check_grants()
     return True
+
+
+def _spare_plan_checks(bound_statements: list[BoundStatement]) -> None:
+    """Saves the round in which a shard would confirm a plan without entries, after `s0` has done that."""
+    for bound in bound_statements:
+        if (gathered := bound.gathered) is not None and not gathered.entries and not gathered.plan.runs_code:
+            bound.absent = ()
 
 
 def must_check_grants(level: AccessLevel | None, bound: BoundStatement) -> bool:

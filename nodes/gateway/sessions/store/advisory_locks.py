@@ -96,8 +96,8 @@ class AdvisoryLocks:
 
     @property
     def lock_fence(self) -> list[Statement]:
-        """Returns the conditions under which a write may commit: that the session still has each of its leases."""
-        return conditions_of(self.leases) if self._held else []
+        """Returns the conditions under which a write may commit: that nobody else has got one of its locks."""
+        return conditions_of(self.leases, may_be_expired=True) if self._held else []
 
     @property
     def claims(self) -> list[str]:

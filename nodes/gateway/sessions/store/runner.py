@@ -161,7 +161,9 @@ class SessionRunner:
         assert described.description is not None, "it was described"
         if described.description.reads_catalogs:
             return partial(self._read_catalogs, block, command, described.columns)
-        return partial(self._look_up, command) if described.description.only_changes_session else None
+        return (
+            partial(self._look_up, command, was_described=True) if described.description.only_changes_session else None
+        )
 
     async def _fetch_rows(
         self, block: TransactionBlock | None, command: SqlCommand, statement: Statement, known: BoundStatement | None
@@ -646,7 +648,7 @@ class SessionRunner:
         """Works like `evaluate`, for a SELECT whose rows fit into one page."""
         return (await self._look_up(command, self._statement(command, params)))[0]
 
-    async def _look_up(self, command: SqlCommand, statement: Statement) -> list[Result]:
+    async def _look_up(self, command: SqlCommand, statement: Statement, was_described: bool = False) -> list[Result]:
         """Runs a statement as a read without locks.
 
         If the block has changed the schema, it runs in the block's transaction instead, because only that sees the
@@ -654,7 +656,7 @@ class SessionRunner:
         """
         if (block := self._transactions.block) is not None and block.has_changed_schema and not block.is_failed:
             return await self._transactions.run_step(block, command.replace(kind=CommandKind.READ), statement)
-        return (await self._transactions.look_up(command, statement)).results
+        return (await self._transactions.look_up(command, statement, was_described)).results
 
     async def _read_catalogs(
         self, block: TransactionBlock | None, command: SqlCommand, columns: list[Column], statement: Statement

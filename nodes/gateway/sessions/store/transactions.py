@@ -194,11 +194,15 @@ class Transactions:
         request.guard(key, self.locks.lock_fence)
         return self._submit(commands, partial(self.requester.start, request, known))
 
-    def look_up(self, command: SqlCommand, statement: Statement) -> Awaitable[Reply]:
-        """Runs a read that the session needs for itself, at the block's snapshot if that has one."""
+    def look_up(self, command: SqlCommand, statement: Statement, was_described: bool = False) -> Awaitable[Reply]:
+        """Runs a read that the session needs for itself, at the block's snapshot if that has one.
+
+        If its statement `was_described` since the client sent it, that has brought this node's catalog up to date.
+        """
         request = self._new_request([statement])
         request.snapshot.read_only = True
         request.snapshot.as_of = self._time_of(self.block)
+        request.snapshot.has_current_catalog = was_described
         return self._submit([command], partial(self.requester.start, request))
 
     def read_catalogs(self, command: SqlCommand, statements: list[Statement]) -> Awaitable[Reply]:
