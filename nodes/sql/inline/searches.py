@@ -347,7 +347,7 @@ class ScanOperator:
         return comparable_values(equal, wanted)
 
 
-def _obvious_path(paths: list[AccessPath]) -> AccessPath | None:
+def _obvious_path(paths: Sequence[AccessPath]) -> AccessPath | None:
     """Returns the path by a unique key, or the only one that has nothing but values for its keys, or else None."""
     if len(paths) == 1:
         return paths[0]
