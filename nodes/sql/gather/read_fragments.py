@@ -8,9 +8,10 @@ LOCKED it returns one such row for each stored row that is not locked, and locks
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from functools import lru_cache
 
+from nodes.lru import LruCache
 from nodes.sql.binding import MAX_LOCKED_KEYS, KeyLocator, placeholders, snapshot_of
 from nodes.sql.fragments import Fragment
 from nodes.sql.gather import indexes, rows
@@ -28,7 +29,9 @@ MAX_VALUES = 10_000  # the most parameters for a fragment's keys; with its other
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 MAX_CACHED_TABLES = 2_048  # what follows from a definition is kept for so many tables and indexes
 MAX_PADDED_VALUES = 1_024  # see `padded`
+MAX_TEXTS_BYTES = 4 << 20  # of the fragments' texts that a process keeps
 
+_texts = LruCache[Hashable, tuple[str, str, tuple[int, int]]](MAX_TEXTS_BYTES)
 _PARAMETER = re.compile(r"\?([0-9]+)")
 
 
@@ -119,8 +122,8 @@ def _packing_head(table: TableDef, projection: tuple[int, ...], max_bytes: int, 
 
 
 class _Search:
-    """Builds the fragments of one search. They differ only in their keys, which are the last values of the condition,
-    so the rest of their text is built once."""
+    """Builds the fragments of one search. They differ only in their keys, which are the last values of the condition.
+    Their texts have no values, so all searches of the same form share them."""
 
     def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
         self._context = context
@@ -128,7 +131,7 @@ class _Search:
         self._names = names = key_expressions(table, None)
         self._keyed = list(names[: len(keys[0])])
         key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
-        self._conjuncts, self._params = other_conditions(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
+        self._conjuncts, self._params = residual_sql(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
         order = ", ".join(
             [sort_key_sql(table, sort_key) for sort_key in row_filter.order] if row_filter.after is None else names
         )
@@ -154,7 +157,8 @@ class _Search:
         is_bounded = bool(self._keyed) or has_key_range(table, row_filter)
         self._is_index_range = self._row_locks is None and not self._keyed and reads_index_range(table, row_filter)
         self._is_scan = not is_bounded and (self._is_page or not self._stops_early)
-        self._texts: dict[tuple[int, bool, tuple[int, int]], tuple[str, str, tuple[int, int]]] = {}
+        conditions = tuple(self._conjuncts), len(self._params), len(self._keyed)
+        self._form = table, self._head, conditions, self._tail, self._max_rows
 
     def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock], share: tuple[int, int]) -> Fragment:
         """Returns the fragment for these keys. It begins after the row with the key `after`, unless that is [].
@@ -164,10 +168,11 @@ class _Search:
         value_count = len(self._params) + len(keys) * len(self._keyed) + len(after) + len(self._limits)
         keys = padded(self._context, keys)
         params = self._params + [value for key in keys for value in key] + after + self._limits
-        shape = (len(keys), bool(after), share)
-        if shape not in self._texts:
-            self._texts[shape] = self._text(len(keys), bool(after), share)
-        sql, snapshot_sql, condition = self._texts[shape]
+        form = (self._form, len(keys), bool(after), share)
+        if (text := _texts.get(form)) is None:
+            text = self._text(len(keys), bool(after), share)
+            _texts.put(form, text, 2 * (len(text[0]) + len(text[1])))
+        sql, snapshot_sql, condition = text
         is_narrow = bool(self._keyed) and value_count <= MAX_KEYS_ON_LOOP
         return Fragment(
             self._context.statement,
@@ -222,7 +227,7 @@ def reads_index_range(table: TableDef, row_filter: RowFilter) -> bool:
     return table.is_stored_index and bool(row_filter.conjuncts) and not table.is_inverted
 
 
-def other_conditions(
+def residual_sql(
     table: TableDef, keyed: list[str], row_filter: RowFilter, max_values: int
 ) -> tuple[list[str], list[Value]]:
     """Returns the conditions besides those on the `keyed` columns, and their parameters.
