@@ -10,7 +10,7 @@ import pytest
 
 from nodes.core.txn.gateway.session import LISTED_SAVEPOINTS
 from nodes.core.txn.messages import Execute, StepResponse
-from nodes.core.txn.participant import spilling
+from nodes.core.txn.participant import spilling, steps
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
@@ -161,6 +161,15 @@ def test_savepoints_do_not_add_up_to_a_limit() -> None:
         assert a.run("COMMIT; SELECT max(n) FROM plain") == ["COMMIT", ["3"], "SELECT 1"]
 
 
+def test_the_rows_that_savepoints_keep_have_a_limit() -> None:
+    with staged() as stage, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(steps, "MAX_SAVED_BYTES", 100)
+        write = "UPDATE plain SET n = n + 1 WHERE id = 1"
+        failed = next(at for at in range(50) if stage.a.run(f"SAVEPOINT s{at}; {write}")[-1] == "54000")
+        assert stage.a.run(f"ROLLBACK TO s2; {write}; COMMIT") == ["ROLLBACK", "UPDATE 1", "COMMIT"]
+        assert failed > LISTED_SAVEPOINTS
+
+
 # -- writes that change nothing
 
 
@@ -184,6 +193,15 @@ def test_a_skipped_row_stays_locked_as_the_parent_of_a_new_one() -> None:
         ]
         assert stage.locked("tree") == [1]
         assert stage.at_once(stage.c, "UPDATE tree SET up = 2 WHERE id = 1") == ["UPDATE 1"]
+
+
+def test_an_upsert_keeps_only_the_lock_of_the_row_that_it_updates() -> None:
+    with staged() as stage:
+        upsert = "INSERT INTO t SELECT 7, min(code) FROM t ON CONFLICT (code) DO UPDATE SET n = 1"
+        assert stage.a.run(upsert) == ["INSERT 0 1"]
+        assert stage.a.run("INSERT INTO t VALUES (2, 8) ON CONFLICT (id) DO UPDATE SET n = 1") == ["INSERT 0 1"]
+        assert stage.locked() == [1, 2]
+        assert stage.at_once(stage.c, "INSERT INTO t VALUES (7, 8, 0)") == ["INSERT 0 1"]
 
 
 def test_an_upsert_locks_the_row_that_it_does_not_update() -> None:

@@ -86,7 +86,7 @@ class GatherPlanner:
         on_conflict = {node["onConflictAction"] for node in writes} - {OnConflictAction.ONCONFLICT_NONE}
         self.amend(
             resolves_conflicts=bool(on_conflict),
-            skips_conflicts=bool(on_conflict) and OnConflictAction.ONCONFLICT_UPDATE not in on_conflict,
+            skips_conflicts=bool(on_conflict) and not any(node["onConflictWhere"] for node in writes),
             may_replace_rows=len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes),
         )
         self._add_sequences(statement["planTree"], nodes, loaded)

@@ -273,7 +273,8 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
       only looks at the sequence, and -1 if the number is unknown.
     - A write may run page by page over the rows of the scan `paged_scan`, unless that is -1. `stream` says the same for
       the result of a SELECT.
-    - It `resolves_conflicts` if it has ON CONFLICT, and `skips_conflicts` if that is only DO NOTHING.
+    - It `resolves_conflicts` if it has ON CONFLICT. It `skips_conflicts` if a conflicting row that it does not update
+      needs no lock, which holds unless DO UPDATE has a WHERE.
     - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
     - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.

@@ -74,10 +74,11 @@ from nodes.core.txn.participant.end_batching import EndTxnBatcher
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
-from txstore.errors import ErrorInfo
+from txstore.errors import ErrorInfo, TooLarge
 
 PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
 GATEWAY_TIMEOUT_TICKS = 80  # after this much silence of the gateway's whole node, the shard aborts the transaction
+MAX_SAVED_BYTES = 256 << 20  # of the earlier row images that a transaction's savepoints keep in memory
 MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
 
 
@@ -179,7 +180,11 @@ class StepRunner:
             self._participant.run()
         elif active.finish == Finish.KEEP_OPEN:
             active.transition(ActiveState.LOCKING)
-            self._participant.begin(active)
+            if active.writes.saved_size > MAX_SAVED_BYTES and any(fragment.writes for fragment in active.fragments):
+                error = TooLarge(f"the savepoints keep over {MAX_SAVED_BYTES >> 20} MiB of rows: release some").info
+                self.failed(active, Refused(active.txn, self._host.group, RefusalCause.FAILED, error=error))
+            else:
+                self._participant.begin(active)
         elif active.finish == Finish.CONFIRM:
             self._confirm(active)
         else:  # the final PREPARE or COMMIT has nothing to evaluate

@@ -85,27 +85,31 @@ class Savepoint:
     """Marks the end of a step, to which the transaction can go back.
 
     The transaction's changes were then its first `spills` in the store, its images, and `ddl`. `undo` has the writes of
-    that time (None: no write) for the keys that changed before the next savepoint.
+    that time (None: no write) for the keys that changed before the next savepoint. `size_before` counts the bytes in
+    the undo logs of all earlier ones, or is -1 until that is needed.
     """
 
-    __slots__ = ("ddl", "spills", "step", "undo")
+    __slots__ = ("ddl", "size_before", "spills", "step", "undo")
 
     def __init__(self, step: int, spills: int, ddl: Change | None) -> None:
         self.step = step
         self.spills = spills
         self.ddl = ddl
+        self.size_before = -1
         self.undo: dict[Resource, Write | None] = {}
 
 
 class WriteSet:
     """Holds the row images of one transaction on one shard, and its savepoints.
 
-    `tables` has only the tables with images, and `size` counts their bytes.
+    `tables` has only the tables with images, and `size` counts their bytes. `saved_size` counts those of the earlier
+    images that the savepoints keep, except for the few newest savepoints.
     """
 
     def __init__(self) -> None:
         self.tables: dict[int, TableWrites] = {}
         self.size = 0
+        self.saved_size = 0
         self._savepoints = [Savepoint(0, 0, None)]
 
     # -- images
@@ -226,6 +230,7 @@ class WriteSet:
         last_kept = len(self._savepoints) - 1
         while self._savepoints[last_kept].step > kept_until:
             last_kept -= 1
+        self.saved_size = self._size_before(last_kept) if last_kept else 0
         kept = [self._savepoints[last_kept]]
         for savepoint in self._savepoints[last_kept + 1 :]:
             if savepoint.step == base_step or savepoint.step in kept_steps:
@@ -233,6 +238,17 @@ class WriteSet:
             else:
                 self._release(savepoint, kept[-1])
         self._savepoints[last_kept:] = kept
+
+    def _size_before(self, position: int) -> int:
+        savepoints = self._savepoints
+        known = position
+        while known and savepoints[known].size_before < 0:
+            known -= 1
+        size = savepoints[known].size_before if known else 0
+        for at in range(known, position):
+            size += sum([write.size for write in savepoints[at].undo.values() if write is not None])
+            savepoints[at + 1].size_before = size
+        return size
 
     def _release(self, savepoint: Savepoint, earlier: Savepoint) -> None:
         """Merges the undo log of a `savepoint` that is forgotten into that of the `earlier` one, whose own entries win.
