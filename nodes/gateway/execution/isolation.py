@@ -111,7 +111,8 @@ def _locks_only_rows(fragment: Fragment) -> bool:
 
 def has_pushed_search(bound: BoundStatement) -> bool:
     """Returns whether the statement has fragments with which the shards search a table themselves (a *pushdown*)."""
-    return bound.kind != PlanKind.INSERT and any(fragment.tables for fragment in bound.fragments.values())
+    first = next(iter(bound.fragments.values()), None)  # all have the same tables
+    return bound.kind != PlanKind.INSERT and first is not None and bool(first.tables)
 
 
 def locks_pushed_range(bound: BoundStatement) -> bool:

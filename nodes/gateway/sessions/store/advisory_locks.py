@@ -188,8 +188,9 @@ class AdvisoryLocks:
         stays.
         """
         self.lasting_calls += not is_xact
-        self._end_uses(is_xact)
-        await self.release_unused()
+        if self._held:
+            self._end_uses(is_xact)
+            await self.release_unused()
 
     def _end_uses(self, is_xact: bool) -> None:
         for held in self._held.values():

@@ -182,7 +182,8 @@ class SessionRunner:
         else:
             first_run = self._send(scope, command, statement, known)
             (result,) = await self._run_with_effects(command, [statement], first_run, fetch)
-        is_committed = (statement.writes or command.kind == CommandKind.WRITE) and not self._transactions.has_begun
+        has_written = statement.writes or command.kind == CommandKind.WRITE
+        is_committed = has_written and scope is not block and not self._transactions.has_begun
         # The further pages either wait on a node's disk, or come from running the statement again at its snapshot.
         if not result.next or result.next.startswith(SPOOLED):
             rows = self._rows_of(command, result, is_committed)
