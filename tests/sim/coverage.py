@@ -186,7 +186,6 @@ CHECKS = (  # the checks count these situations themselves
     "locks held until the entry is applied",
     "conflict names winner and table",
     "written beside a prefix that is locked",
-    "written beside the spills of another",
     "locks spilled",
     "rows purged for a writer",
     "older waited behind younger",

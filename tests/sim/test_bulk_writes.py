@@ -19,6 +19,7 @@ from nodes.core.txn.participant import purging, spilling
 from nodes.core.txn.participant.purging import Purger
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.gateway.execution import gathering
+from nodes.sql.gather import read_fragments
 from tests.sim.env.timeline import SECOND
 from tests.sim.family import Family
 from tests.sim.scripting import SqlTransaction, until
@@ -94,6 +95,7 @@ def bulk(purges: bool = False) -> Iterator[Bulk]:
         patch.multiple(spilling, MAX_BUFFERED_ROWS=8, SPILL_ROWS=4),
         patch.object(locks, "MAX_LOCKS", MAX_LOCKS),
         patch.object(gathering, "PAGE_ROWS", 10),
+        patch.object(read_fragments, "MAX_LOCKED_KEYS", 30),
         patch.object(purging, "PAUSE_FACTOR", 0),
         patch.object(Purger, "tick", PURGER_TICK if purges else lambda self: None),
     ):

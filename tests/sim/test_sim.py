@@ -23,7 +23,7 @@ from tests.support.tiers import long
 
 # These reach all branches. After a change to the protocol, the test may need more, and then prints them.
 COVERING_SEEDS = (
-    *range(13), 35, 36, 67, *(spills.SEEDS[at] for at in (0, 6, 7)), BUSY_SEEDS[0], NOTE_SEEDS[12], NOTE_SEEDS[17],
+    *range(13), 35, 36, 67, *(spills.SEEDS[at] for at in (0, 6, 7, 22)), BUSY_SEEDS[0], NOTE_SEEDS[12], NOTE_SEEDS[17],
     *(growth.SEEDS[at] for at in (0, 1, 25, 30, 84, 317, 479, 200_917)),
 )  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))

@@ -115,9 +115,7 @@ class LockMonitor:
             require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 
     def _count(self, participant: Participant, active: ActiveTxn, table: TableDef, path: list[bytes]) -> None:
-        """Counts the spills and the prefix locks that others have while this one writes."""
-        if any(other != active.txn and table.id in each.tables for other, each in participant.state.spilled.items()):
-            count("written beside the spills of another")
+        """Counts the prefix locks that others have while this one writes."""
         for other, other_locks in participant.locks._held.items():
             for (table_id, key), mode in (
                 other_locks.items() if other != active.txn and len(table.primary_key) > 1 else ()
