@@ -45,11 +45,11 @@ class SpilledLocks:
         if self._file is None:
             return None
         try:
-            found = self._file.find(table, key) if key else []  # the locks of tables stay in memory
+            locks = self._file.find(table, key) if key else []  # the locks of tables stay in memory
         except StoreBlocked:
             self.close()
             return None
-        return [lock[2] for lock in found if lock[1] < self._void_from[lock[0]]]
+        return [lock[2] for lock in locks if lock[1] < self._void_from[lock[0]]]
 
     def roll_back(self, statement: int) -> None:
         """Gives up the locks that this statement and the later ones have taken."""

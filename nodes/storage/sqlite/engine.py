@@ -313,10 +313,10 @@ class SqliteEngine(SqliteStore):
         discarded = self._discarded_in(table)
         keys: list[list[Any]] = []
         for prefix in prefixes if discarded else ():
-            found = spills.discarded_keys(self._main, self._tables.layouts[table].table, prefix, discarded)
-            if found is None:
+            under = spills.discarded_keys(self._main, self._tables.layouts[table].table, prefix, discarded)
+            if under is None:
                 return None
-            keys += found
+            keys += under
         return keys
 
     def _discarded_in(self, table: int) -> Container[int]:

@@ -122,6 +122,8 @@ def with_floor(connection: SqliteConnection, fragment: Fragment, spills: TableSp
 
 
 class _Snapshot(NamedTuple):
+    """A snapshot of tables with spills, with the arguments of `begin_snapshot`."""
+
     tables: Sequence[TableSpills]
     ts: int
     reader: bytes | None

@@ -60,12 +60,12 @@ class Purger:
         """Returns whether the fragments, which have their locks, must wait for a purge. Raises StoreBlocked."""
         for table, prefixes in self._needs(fragments).items():
             self._state.flush_spills()
-            found = None if [] in prefixes else self._state.engine.discarded_keys(table, prefixes)
-            if found is None:
+            in_way = None if [] in prefixes else self._state.engine.discarded_keys(table, prefixes)
+            if in_way is None:
                 self._await_table(txn, table, callback)
                 return True
-            if found:
-                self.purge_rows(PurgeRows(txn, table, found[:PURGED_KEYS]), callback)
+            if in_way:
+                self.purge_rows(PurgeRows(txn, table, in_way[:PURGED_KEYS]), callback)
                 return True
         return False
 

@@ -262,5 +262,5 @@ class WriteSet:
             if earlier.undo.setdefault(resource, write) is None and later is not None:
                 table = self.tables.get(resource[0])
                 is_written = table is not None and resource[1] in table.by_key
-                if not is_written and not any(resource in each.undo for each in later):
+                if not is_written and not any(resource in newer.undo for newer in later):
                     del earlier.undo[resource]
