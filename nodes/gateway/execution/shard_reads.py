@@ -416,11 +416,11 @@ class ShardReads:
         if not context.writes:  # a child that stays is an error, so others may change its other columns
             context = msgspec.structs.replace(context, row_mode=LockMode.KS)
         locked: PackedRows = []
-        while (found := await self._read_latest(writer, plan)).packed not in (locked, []):
-            locked = found.packed
+        while (children := await self._read_latest(writer, plan)).packed not in (locked, []):
+            locked = children.packed
             parts = await self.compute(RereadRows(context, plan.table, locked))
             await self._read_anew([ReadPlan(context, plan.table, parts, "by key")])
-        return found
+        return children
 
     async def _read_latest(self, writer: LockingAccess, plan: ReadPlan) -> Fetched:
         """Reads without locks, in a new snapshot and with the transaction's own writes."""

@@ -194,7 +194,7 @@ class TxnSession:
         self._is_giving_way = False
         for shard, fragments in parts.items():
             # LOCK TABLE counts as SERIALIZABLE at every level, but reads nothing.
-            if not self.is_weak and self._strict_statement < self.statement and any(each.sql for each in fragments):
+            if not self.is_weak and self._strict_statement < self.statement and any(part.sql for part in fragments):
                 self._strict_statement = self.statement
             self.statement_shards[shard] = None
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)

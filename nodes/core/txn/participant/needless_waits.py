@@ -51,8 +51,8 @@ def wants_all_its_rows(state: ShardState, active: ActiveTxn) -> bool:
             if lookup is None or len(lookups) == MAX_PROBED_ROWS:
                 return False
             lookups[lock, lookup.sql] = lookup
-    found = _find(state, active, list(lookups.values()))
-    return found is not None and all(found)
+    are_wanted = _find(state, active, list(lookups.values()))
+    return are_wanted is not None and all(are_wanted)
 
 
 def needless_locks(
