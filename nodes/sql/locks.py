@@ -32,13 +32,15 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults
     """Names a lock on a table, a key prefix or a row of one shard (docs/architecture/transactions.md#locks).
 
     `table` is an entry's id or its `definition_id`. `key` is an encoded key or key prefix (`keys.encode`), or b"" for
-    the whole table on that shard. Below SERIALIZABLE, one that `is_brief` ends with its statement.
+    the whole table on that shard. Below SERIALIZABLE, one that `is_brief` ends with its statement. One that also
+    `is_optional` may be left out if its row exists, because that is all that the statement needs to know.
     """
 
     table: int
     key: bytes
     mode: LockMode
     is_brief: bool = False
+    is_optional: bool = False
 
     @property
     def is_intention(self) -> bool:

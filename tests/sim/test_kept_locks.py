@@ -257,6 +257,53 @@ def test_a_duplicate_stops_waiting_when_the_write_of_its_row_is_undone() -> None
         assert stage.b.answers() == ["INSERT 0 0"]
 
 
+@pytest.mark.parametrize(
+    "row",
+    [
+        "VALUES (4, 7) ON CONFLICT (id)",
+        "VALUES (7, 4) ON CONFLICT (code)",
+        "SELECT 4, max(n) FROM plain ON CONFLICT (id)",
+    ],
+)
+def test_an_upsert_builds_on_the_update_of_the_holder_of_its_row(row: str) -> None:
+    with staged() as stage:
+        for session, total in ((stage.c, "2"), (stage.b, "4")):
+            stage.a.run("SELECT FROM t WHERE id = 4 FOR UPDATE")
+            assert stage.waits(session, f"INSERT INTO t {row} DO UPDATE SET n = t.n + 1 RETURNING n")
+            stage.a.run(f"{ADD(4)}; COMMIT; BEGIN")
+            assert session.answers() == [[total], "INSERT 0 1"]
+
+
+def test_a_function_does_not_update_a_skipped_row_that_its_holder_has_deleted() -> None:
+    with staged() as stage:
+        stage.c.run(
+            """CREATE FUNCTION add_or_update() RETURNS int LANGUAGE plpgsql AS $$ DECLARE is_new bool; total int; BEGIN
+                INSERT INTO t VALUES (4, NULL, 0) ON CONFLICT DO NOTHING;
+                is_new = FOUND;
+                INSERT INTO plain VALUES (9, 0) ON CONFLICT DO NOTHING;
+                IF NOT is_new THEN UPDATE t SET n = n + 1, code = 44 WHERE id = 4 RETURNING n INTO total; END IF;
+                RETURN total;
+            END $$"""
+        )
+        stage.a.run("SELECT FROM t WHERE id = 4 FOR UPDATE; INSERT INTO plain VALUES (9, 0)")
+        assert stage.waits(stage.b, "SELECT add_or_update()")
+        stage.a.run("DELETE FROM t WHERE id = 4; COMMIT")
+        assert stage.b.answers() == [[None], "SELECT 1"]
+        assert stage.b.run("INSERT INTO t VALUES (7, 44, 0)") == ["INSERT 0 1"]
+
+
+def test_an_exclusion_waits_for_the_holder_of_its_key_despite_a_row_with_that_key() -> None:
+    with staged() as stage:
+        exclusion = "EXCLUDE USING gist (room WITH =, days WITH &&)"
+        stage.c.run(f"CREATE TABLE booking (id int PRIMARY KEY, room int4range, days int4range, {exclusion})")
+        book = "INSERT INTO booking VALUES ({}, '[1,1]', '{}')".format
+        stage.c.run(book(1, "[1,2]"))
+        stage.a.run(f"{book(1, '[5,6]')} ON CONFLICT (id) DO UPDATE SET days = NULL WHERE false")
+        assert stage.waits(stage.b, f"{book(2, '[5,6]')} ON CONFLICT DO NOTHING")
+        assert stage.a.run(f"{book(3, '[5,6]')}; COMMIT") == ["INSERT 0 1", "COMMIT"]
+        assert stage.b.answers() == ["INSERT 0 0"]
+
+
 def test_a_child_waits_only_for_a_committed_parent() -> None:
     with staged() as stage:
         stage.a.run("INSERT INTO t VALUES (7, 7, 0); SELECT FROM t WHERE id = 4 FOR UPDATE")

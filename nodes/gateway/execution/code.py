@@ -588,6 +588,9 @@ class CodeRunner:
         must_draw_again |= run.has_unrepeatable_values and bool(self._plan.scans)
         has_gone_astray = run.may_have_secret_keys and (self._has_new_rows or not run.is_complete)
         dependent_reads = [] if has_gone_astray and self._discovery.reads_whole_tables else run.result.dependent_reads
+        # A later run may write a row that this one has skipped. So only a snapshot spares it the wait for that row.
+        if any(read.context.is_brief for read in dependent_reads):
+            await self._reads.choose_snapshot()
         if any(fetched is None or fetched.packed for fetched in await self._add_rows(dependent_reads)):
             self._clock_readings = self._clock_readings[: run.readings_before_writes]
         for id in run.result.needed_tables:

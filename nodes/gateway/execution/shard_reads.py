@@ -19,6 +19,7 @@ import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
 from nodes.gateway.execution.access import (
+    NO_OP,
     CheckingAccess,
     LatestAccess,
     LockingAccess,
@@ -273,6 +274,11 @@ class ShardReads:
         """
         if self._unvalidated or (not self._entries and any(map(is_overload_marker, self.absent))):
             await self._with_plan_check({}, self.statements.any_shard())
+
+    async def choose_snapshot(self) -> None:
+        """Gives a statement that searches a snapshot its timestamp now, if no read has done that yet."""
+        if self.searches is not None and (writer := self.access.writer) is not None and not writer.snapshot_ts:
+            await self.run({self.statements.any_shard(): [NO_OP]}, at_snapshot=True)
 
     async def run(self, parts: FragmentsByShard, at_snapshot: bool = False) -> dict[str, list[ShardRows]]:
         """Runs one round, and returns the rows of each shard's fragments. It adds the plan check if that is due.

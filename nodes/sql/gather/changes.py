@@ -321,6 +321,7 @@ def conflict_context(context: ReadContext, plan: GatherPlan) -> ReadContext:
         max_rows=context.max_rows,
         row_mode=LockMode.NX,
         is_brief=plan.skips_conflicts,
+        is_optional=plan.only_adds_rows and not plan.runs_code,
     )
 
 

@@ -87,6 +87,7 @@ class GatherPlanner:
         self.amend(
             resolves_conflicts=bool(on_conflict),
             skips_conflicts=bool(on_conflict) and not any(node["onConflictWhere"] for node in writes),
+            only_adds_rows=len(writes) == 1 and on_conflict == {OnConflictAction.ONCONFLICT_NOTHING},
             may_replace_rows=len(writes) > 1 or any(node["operation"] == CmdType.CMD_MERGE for node in writes),
         )
         self._add_sequences(statement["planTree"], nodes, loaded)

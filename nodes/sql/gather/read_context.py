@@ -24,6 +24,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     row_mode: LockMode = LockMode.NONE  # KS or NX, if a row needs less than S or X
     at_snapshot: bool = False  # a statement that locks other rows reads these without locks
     is_brief: bool = False  # the statement relies on these rows only until it ends (`Lock.is_brief`)
+    is_optional: bool = False  # it only needs to know that they exist (`Lock.is_optional`)
 
     @property
     def mode(self) -> LockMode:

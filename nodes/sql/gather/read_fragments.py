@@ -110,7 +110,10 @@ def locks_of(context: ReadContext, table: TableDef, paths: list[list[bytes]]) ->
         return [Lock(table.id, b"", range_mode, context.is_brief)]
     mode = context.mode if len(paths[0]) == len(table.primary_key) else range_mode
     modes = {b"": intention} | {key: mode if key is path[-1] else intention for path in paths for key in path}
-    return [Lock(table.id, key, needed, context.is_brief and needed != intention) for key, needed in modes.items()]
+    return [
+        Lock(table.id, key, needed, context.is_brief and needed != intention, context.is_optional)
+        for key, needed in modes.items()
+    ]
 
 
 @lru_cache(maxsize=MAX_CACHED_TABLES)

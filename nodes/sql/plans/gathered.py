@@ -274,7 +274,7 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
     - A write may run page by page over the rows of the scan `paged_scan`, unless that is -1. `stream` says the same for
       the result of a SELECT.
     - It `resolves_conflicts` if it has ON CONFLICT. It `skips_conflicts` if a conflicting row that it does not update
-      needs no lock, which holds unless DO UPDATE has a WHERE.
+      needs no lock, which holds unless DO UPDATE has a WHERE. It `only_adds_rows` if its only write has DO NOTHING.
     - If it `may_replace_rows`, a row that looks updated may have been deleted and inserted again.
     - If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     - `projections` has the positions of the columns that it uses, for the tables of which it needs only these.
@@ -293,6 +293,7 @@ class GatherPlan(msgspec.Struct, array_like=True, frozen=True):
     references: list[ForeignKeyRef] = []
     resolves_conflicts: bool = False
     skips_conflicts: bool = False
+    only_adds_rows: bool = False
     sequences: list[tuple[TableDef, int]] = []
     sets_sequences: bool = False
     stream: PagedScan | None = None

@@ -73,7 +73,7 @@ def needless_locks(
         for lock in [lock for lock in fragment.locks if (lock.table, lock.key) in contested]:
             table = state.engine.table(lock.table)
             is_parent = lock.mode == LockMode.KS and table is not None and table.kind == EntryKind.TABLE
-            if not (is_parent or lock.is_brief or fragment.is_insert):
+            if not (is_parent or _may_read_unlocked(lock, fragment) or fragment.is_insert):
                 return set()
             for txn in locks.conflicting([contested[lock.table, lock.key]]):
                 holder = others.get(txn)
@@ -109,6 +109,14 @@ def _may_do_without_locks(fragment: Fragment) -> bool:
     return fragment.is_insert or not (fragment.writes or fragment.read_ts)
 
 
+def _may_read_unlocked(lock: Lock, read: Fragment) -> bool:
+    """Returns whether a search for conflicts may use a row that its holder can still change.
+
+    A statement that may go on to write that row needs a snapshot, against which the write is then checked.
+    """
+    return lock.is_brief and (lock.is_optional or read.unchanged_since > 0)
+
+
 def _is_open(state: ShardState, holder: ActiveTxn, lock: Lock, may_have_written: bool) -> bool:
     """Returns whether the holder runs in steps, has not begun to commit, and unless it `may_have_written`, has only
     locked the row.
@@ -129,7 +137,10 @@ def _lookup(table: TableDef | None, lock: Lock, search: Fragment | None) -> Frag
     columns = [table.columns[position] for position in table.primary_key]
     index = table.detail
     values = keys.decode([column.type for column in columns], lock.key)
-    unique_length = len(index.keys) if isinstance(index, IndexDef) and index.is_unique else len(columns)
+    unique_length = len(columns)
+    # In other unique indexes, such as those of exclusion constraints, a further row may get the same key.
+    if isinstance(index, IndexDef) and index.is_unique and index.is_lossless:
+        unique_length = len(index.keys)
     if len(values) < unique_length:
         return None
     where = "" if search is None or search.batch else search.sql[search.condition[0] : search.condition[1]]
