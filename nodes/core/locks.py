@@ -305,7 +305,7 @@ class LockTable:
         self.checkpoint(txn, current)
         # A later rollback may still release the locks that stay.
         self._checkpoints[txn].update(earlier)
-        granted = self._weaken(txn, earlier, must_stay)
+        granted = self._weaken(txn, {node: mode for node, mode in earlier.items() if not must_stay(node)})
         if txn in self._spilled:
             self._spilled[txn].roll_back(statement)
             granted += self._grant_waiters(list(self._queues))
@@ -317,9 +317,8 @@ class LockTable:
         if replaced:
             self._after_brief.setdefault(txn, {}).update(replaced)
 
-    def release_brief(self, txn: bytes, must_stay: Callable[[Resource], bool]) -> list[bytes]:
-        """Releases the brief locks of `txn`, except for those that `must_stay`."""
-        return self._weaken(txn, self._after_brief.pop(txn, {}), must_stay)
+    def release_brief(self, txn: bytes) -> list[bytes]:
+        return self._weaken(txn, self._after_brief.pop(txn, {}))
 
     def _note_durations(
         self, txn: bytes, lasting: Sequence[tuple[Resource, Mode]], brief: Sequence[tuple[Resource, Mode]]
@@ -333,11 +332,11 @@ class LockTable:
                 current = remaining[resource]
                 remaining[resource] = mode if current is None else JOIN[current][mode]
 
-    def _weaken(self, txn: bytes, modes: Modes, must_stay: Callable[[Resource], bool]) -> list[bytes]:
+    def _weaken(self, txn: bytes, modes: Modes) -> list[bytes]:
         """Lowers the locks of `txn` to these `modes`, which must not be weaker than those of its checkpoint."""
         held = self.held_by(txn)
         replaced = self._checkpoints[txn]
-        weakened = [node for node, mode in modes.items() if _is_stronger(held.get(node), mode) and not must_stay(node)]
+        weakened = [node for node, mode in modes.items() if _is_stronger(held.get(node), mode)]
         for resource in weakened:
             mode = modes[resource]
             if mode is None:

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from nodes.core.locks import LockTable
 from nodes.core.txn.gateway.session import LISTED_SAVEPOINTS
 from nodes.core.txn.messages import Execute, StepResponse
 from nodes.core.txn.participant import spilling, steps
+from nodes.core.txn.participant.lock_planning import image_locks, locks_to_acquire
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
@@ -222,6 +225,23 @@ def test_a_search_keeps_no_lock_on_a_row_that_is_gone_after_its_wait() -> None:
         assert stage.locked("plain") == [2]
 
 
+def test_a_new_run_keeps_the_locks_above_the_index_entries_that_it_deletes_again() -> None:
+    with staged() as stage:
+        a, b, c = stage.a, stage.b, stage.c
+        c.run("CREATE FUNCTION twice(n int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN 2 * n; END'")
+        c.run("CREATE TABLE own (id int PRIMARY KEY, code int, n int); CREATE INDEX ON own (twice(code))")
+        c.run("INSERT INTO own SELECT id, id, 0 FROM t")
+        a.run(f"SELECT FROM own WHERE id = 1 FOR UPDATE; {ADD(1)}")
+        assert stage.waits(b, "DO $$ BEGIN PERFORM sum(n) FROM t; DELETE FROM own; END $$")
+        a.run("COMMIT")
+        assert b.answers() == ["DO"]
+        for shard in ("s1", "s2"):
+            participant = stage.cluster.leader_of(shard).machine.leadership.participant
+            (active,) = participant.active.values()
+            needed = image_locks(participant.state.engine, {}, active.writes.images())
+            assert not locks_to_acquire(participant.locks.held_by(active.txn), needed)
+
+
 # -- waits
 
 
@@ -309,6 +329,21 @@ def test_a_child_waits_only_for_a_committed_parent() -> None:
         stage.a.run("INSERT INTO t VALUES (7, 7, 0); SELECT FROM t WHERE id = 4 FOR UPDATE")
         assert stage.at_once(stage.b, "INSERT INTO child VALUES (7, 7, 0)") == ["23503"]
         assert stage.waits(stage.c, "INSERT INTO child VALUES (4, 4, 0)")
+
+
+def test_the_waiters_for_a_key_are_not_compared_with_each_other_while_they_wait() -> None:
+    with staged() as stage:
+        stage.a.run("INSERT INTO plain VALUES (7, 0)")
+        server = SimServer(stage.cluster, 1)
+        sessions = [server.connect() for _ in range(20)]
+        for session in sessions:
+            session.send("BEGIN; INSERT INTO plain VALUES (7, 0)")
+        stage.cluster.run(200 * MS)
+        with mock.patch.object(LockTable, "_clashes", autospec=True, side_effect=LockTable._clashes) as compare:
+            stage.cluster.run(400 * MS)
+        assert compare.call_count < 5 * len(sessions)
+        stage.a.run("COMMIT")
+        assert [session.answers() for session in sessions] == [["BEGIN", "23505"]] * len(sessions)
 
 
 def test_a_shared_lock_passes_those_who_wait_for_its_fellows() -> None:

@@ -181,7 +181,7 @@ class StatementRunner:
         required: LockList = []
         # An INSERT of finished rows has their keys among its planned locks already.
         if not has_only_ready_rows(active.fragments):
-            held = locks.held_by(active.txn)
+            held = locks.lasting_of(active.txn)
             wanted = lock_planning.image_locks(self._state.engine, held, active.images)
             required = lock_planning.locks_to_acquire(held, wanted)
         return required

@@ -381,34 +381,26 @@ class Participant:
         self.row_locker.note_writes(txn)
         if message.is_new_run:
             self.locks.make_brief(txn)
-        must_stay = partial(self._must_stay, active, message.restart)
         if message.restart == RestartStep.RELEASE_BRIEF:
-            self._granted.extend(self.locks.release_brief(txn, must_stay))
+            self._granted.extend(self.locks.release_brief(txn))
         elif message.restart == RestartStep.RELEASE:
-            self._granted.extend(self.locks.roll_back(txn, active.statement, must_stay))
+            self._granted.extend(self.locks.roll_back(txn, active.statement, lambda resource: False))
         elif message.restart == RestartStep.ROLL_BACK:
+            must_stay = partial(self._is_altered_sequence, txn)
             self._granted.extend(self.locks.roll_back(txn, message.undone_statement, must_stay))
         # Others may again write the tables whose spills are undone.
         held = self.locks.held_by(txn)
         for table in [table for table in active.last_commits if held.get((table, b"")) != Mode.X]:
             del active.last_commits[table]
 
-    def _must_stay(self, active: ActiveTxn, release: RestartStep, resource: Resource) -> bool:
-        """Returns whether an exclusive lock outlasts its `release`, because it guards something that stays.
-
-        That may be spilled rows, images that have relied on a brief lock, or a sequence that the gateway advances
-        itself since a schema change has locked it.
+    def _is_altered_sequence(self, txn: bytes, resource: Resource) -> bool:
+        """Returns whether a schema change has locked this sequence. The gateway then advances it itself until the
+        commit, so the lock outlasts a rollback to a savepoint.
         """
-        table, key = resource
-        if self.locks.held_by(active.txn)[resource] != Mode.X:
-            return False
-        spilled = self.state.spilled.get(active.txn)
-        has_spills = spilled is not None and table in spilled.tables
-        if release == RestartStep.RELEASE_BRIEF:
-            writes = active.writes.tables.get(table)
-            return has_spills or (writes is not None and bool(writes.under(key)))
-        entry = self.state.engine.table(table) if release == RestartStep.ROLL_BACK else None
-        return not key and entry is not None and entry.kind == EntryKind.SEQUENCE
+        entry = None if resource[1] else self.state.engine.table(resource[0])
+        return (
+            entry is not None and entry.kind == EntryKind.SEQUENCE and self.locks.held_by(txn).get(resource) == Mode.X
+        )
 
     def on_skip_queue(self, message: SkipQueue) -> None:
         """Lets the statement pass the other waiters, if it is still waiting."""

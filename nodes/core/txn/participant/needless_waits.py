@@ -64,8 +64,9 @@ def needless_locks(
     if active.prepares or active.locks_rows or not all(map(_may_do_without_locks, active.fragments)):
         return set()
     requested = locks.requested_by(active.txn)
-    contested = {lock[0]: lock for lock in requested if not locks.is_free(active.txn, active.priority, [lock])}
-    if any(not key for _, key in contested) or stale_version(state.engine, active) is not None:
+    on_keys = [lock for lock in requested if lock[0][1]]
+    contested = {lock[0]: lock for lock in on_keys if not locks.is_free(active.txn, active.priority, [lock])}
+    if not contested or stale_version(state.engine, active) is not None:
         return set()
     lookups: list[Fragment] = []
     expected: list[bool] = []
@@ -85,7 +86,11 @@ def needless_locks(
                 lookups.append(lookup)
                 expected.append(not is_parent)
     planned = {(lock.table, lock.key) for fragment in active.fragments for lock in fragment.locks}
-    return set(contested) if planned.issuperset(contested) and _find(state, active, lookups) == expected else set()
+    if not (planned.issuperset(contested) and _find(state, active, lookups) == expected):
+        return set()
+    # This comes last, because it searches all waiters of the tables, and each of them asks again and again.
+    on_tables = [lock for lock in requested if not lock[0][1]]
+    return set(contested) if locks.is_free(active.txn, active.priority, on_tables) else set()
 
 
 def is_needless(state: ShardState, locks: LockTable, others: Mapping[bytes, ActiveTxn], active: ActiveTxn) -> bool:
