@@ -215,6 +215,21 @@ def test_a_backfill_takes_a_changed_row_as_it_is_now_without_starting_over() -> 
         assert stage.rows("SELECT n FROM big WHERE id >= 199 ORDER BY id") == [[200], [5001], [0]]
 
 
+def test_an_insert_in_pages_copies_one_snapshot_and_locks_no_row_of_its_source() -> None:
+    with bulk() as stage:
+        stage.rows("CREATE TABLE copy (id INT PRIMARY KEY, n INT)")
+        stage.rows("INSERT INTO copy VALUES (199, 0)")
+        txn, other = stage.transactions(2)
+        other.rows("DELETE FROM copy WHERE id = 199")
+        txn.start("INSERT INTO copy SELECT id, n FROM big")
+        until(stage.simulation, lambda: any(each.leadership.participant.is_awaited for each in stage.leaders()))
+        other.rows("UPDATE big SET n = 200 - n WHERE id IN (1, 199)")  # the sum stays the same
+        other.commit()
+        txn.result()
+        assert txn.rows("SELECT sum(n) FROM copy") == stage.rows("SELECT sum(n) FROM big")
+        assert stage.tries("UPDATE big SET n = 0 WHERE id = 199 RETURNING id") == [[199]]
+
+
 def test_the_purge_goes_on_after_all_nodes_have_crashed() -> None:
     with bulk(purges=True) as stage:
         before = stage.rows(CONTENTS)

@@ -177,13 +177,16 @@ class Gathering:
         """Writes the `outcome` of one page, and returns the outcome that counts.
 
         If another transaction has changed one of its rows, READ COMMITTED would begin the whole statement anew, and so
-        might never finish a table that is in use. So a later page of a statement with a single scan is evaluated again
-        instead, on the latest versions of its rows, as in PostgreSQL.
+        might never finish a table that is in use. So if a statement scans only the table that it writes, a later page
+        is evaluated again instead, on the latest versions of its rows, as in PostgreSQL. The source of an INSERT must
+        keep to one snapshot.
         """
         execution = self._execution
         writer = execution.reads.access.writer
-        is_plain = len(execution.plan.scans) == 1 and part.written_pages > 0
-        if not is_plain or writer is None or writer.snapshot is None or writer.repeatable_ts:
+        scans = execution.plan.scans
+        scans_only_target = len(scans) == 1 and scans[0].table in execution.plan.written
+        may_repeat = scans_only_target and part.written_pages > 0
+        if not may_repeat or writer is None or writer.snapshot is None or writer.repeatable_ts:
             await execution.write(outcome)
             return outcome
         try:
