@@ -30,7 +30,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.gather.unused_columns import filler_of
-from nodes.sql.routines import has_index_with_code, is_checked_by_routine
+from nodes.sql.routines import has_index_with_code, is_checked_by_routine, needs_routine
 from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TEXT, ColumnDef, EntryKind, TableDef
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
@@ -126,9 +126,13 @@ def guard_code_sql(database: EmbeddedDatabase, tables: Iterable[TableDef]) -> st
     Each of them plans the expressions of the table's indexes, before it can switch to the role of its owner.
     """
 
+    def may_run_code(index: TableDef) -> bool:
+        # Only the script has the expressions that the store does not keep, such as those of a GiST index.
+        return _may_run_code(index) or (")::" in index.script and needs_routine(database.entries, [index]))
+
     def needs_guard(table: TableDef) -> bool:
         index_defs = [entry for entry in database.entries.dependents(table) if entry.kind == EntryKind.INDEX]
-        with_code = list(filter(_may_run_code, index_defs))
+        with_code = list(filter(may_run_code, index_defs))
         return any(index.calls_routine for index in with_code) or database.may_use_domain(with_code)
 
     needs = [database.derived((guard_code_sql, table.id), partial(needs_guard, table)) for table in tables]
