@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
+from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import InDoubtResponse, Voted
+from nodes.core.txn.participant.execution import ORPHAN_TICKS
 from nodes.messages import BusyNotice
 from nodes.replicas.driver import PROGRESS_MESSAGES
 from nodes.replicas.liveness import MAX_BUSY_MS
@@ -78,6 +80,24 @@ def test_an_open_transaction_outlasts_a_long_pass_of_its_gateway() -> None:
         keep_busy(cluster, 1, 6 * SECOND)
         cluster.run(7 * SECOND)
         assert session.run("COMMIT") == ["COMMIT"]
+
+
+def test_a_wait_for_a_lock_outlasts_many_long_passes_of_its_gateway() -> None:
+    """The gateway gets so few ticks that it does not repeat its messages."""
+    add = UPDATE.format(ids_on(1)[0])
+    with lockstep(*TABLE) as cluster:
+        holder = SimServer(cluster, 3).connect()
+        holder.run(f"BEGIN; {add}")
+        server = SimServer(cluster, 1)
+        waiters = [server.connect() for _ in range(2)]
+        waiters[0].send(f"BEGIN; {add}; COMMIT")
+        waiters[1].send(add)
+        cluster.run(100 * MS)
+        for _ in range(ORPHAN_TICKS * TICK_MS // 1_000):
+            keep_busy(cluster, 1, 1_500 * MS)
+            cluster.run(1_501 * MS)
+        holder.run("COMMIT")
+        assert [waiter.answers() for waiter in waiters] == [["BEGIN", "UPDATE 1", "COMMIT"], ["UPDATE 1"]]
 
 
 def prepare_without_votes(cluster: LockstepCluster) -> Any:

@@ -64,7 +64,7 @@ MAX_ACTIVE = 65_536  # further ones are refused with BUSY; the connections of 16
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4  # a transaction that still waits repeats its wounds this often
 PREEMPT_TICKS = 20  # a REVOKE waits a second for the schema changes of the role that it concerns
-# A gateway repeats an unanswered Execute every second. If it has not for this long, it has gone or has given up. The
+# A gateway that neither repeats an unanswered Execute nor answers a ping for this long has gone or has given up. The
 # statement may have no deadline, and would keep its locks and its worker.
 ORPHAN_TICKS = 200
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted

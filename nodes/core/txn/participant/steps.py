@@ -294,8 +294,10 @@ class StepRunner:
     # -- detecting abandoned transactions
 
     def on_in_doubt_response(self, message: InDoubtResponse) -> None:
-        """Keeps an idle transaction alive if its gateway still knows it, and otherwise aborts it."""
+        """Keeps a transaction alive if its gateway still knows it. Otherwise it aborts one that is idle."""
         active = self._active.get(message.txn)
+        if active is not None and message.is_active:
+            active.last_contact = self._host.now
         if active is None or active.state != ActiveState.IDLE:
             return
         if message.is_active:
@@ -305,13 +307,19 @@ class StepRunner:
             self._participant.run()
 
     def tick(self) -> None:
-        """Asks the gateways of idle transactions whether they still know them, and aborts those of silent gateways."""
+        """Asks gateways whether they still know their transactions, and aborts the idle ones of silent gateways.
+
+        It also asks about a running statement whose message is no longer repeated: a busy gateway gets too few ticks
+        for that, but still answers.
+        """
         now = self._host.now
-        for active in [running for running in self._active.values() if running.state == ActiveState.IDLE]:
-            is_unanswered = now - active.last_contact >= GATEWAY_TIMEOUT_TICKS
+        for active in [running for running in self._active.values() if now - running.last_contact >= PING_TICKS]:
+            is_idle = active.state == ActiveState.IDLE
+            silent_ticks = now - active.last_contact
+            is_unanswered = is_idle and silent_ticks >= GATEWAY_TIMEOUT_TICKS
             if is_unanswered and not self._host.has_heard_from(active.gateway, GATEWAY_TIMEOUT_TICKS):
                 self._participant.drop(active, self._ended(active.txn, "its gateway does not answer"))
-            elif now - max(active.pinged_at, active.last_contact) >= PING_TICKS:
+            elif now - active.pinged_at >= PING_TICKS and (is_idle or silent_ticks >= 2 * PING_TICKS):
                 active.pinged_at = now
                 self._participant.send(active.gateway, InDoubt(active.txn, self._host.group, self._host.node))
 
