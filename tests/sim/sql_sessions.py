@@ -72,7 +72,8 @@ class SimServer:
                 if self.is_listening:
                     self.driver.env.call_soon(lambda number=item.number: self.send(relay.Answer(number)))
             elif isinstance(item, relay.Call):
-                answer = relay.Answer(item.number, item.question.account)
+                value = [] if isinstance(item.question, relay.EditRoles) else item.question.account
+                answer = relay.Answer(item.number, value)
                 self.driver.env.call_soon(lambda answer=answer: self.send(answer))
 
 

@@ -12,6 +12,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.splitting import TABLE, ids_on
 from tests.sim.sql_sessions import SimServer, SimSession
+from tests.support.raw_protocol import SYNC, bind, execute, parse
 
 ADD = f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
 ADD_TO_BOTH = f"UPDATE t SET n = n + 1 WHERE id IN ({ids_on(1)[0]}, {ids_on(2)[0]})"
@@ -69,6 +70,15 @@ def test_a_heartbeat_promises_nothing_new_once_a_commit_has_begun() -> None:
         cluster.run(MS)
         assert total(cluster) == 1
         assert session.outputs[-1].txn
+
+
+def test_no_single_transaction_is_promised_after_a_pipeline_has_changed_a_role() -> None:
+    with one_session() as (cluster, session):
+        cluster.dropped = (Finished,)
+        session.send(*[parse(sql) + bind() + execute() for sql in ("CREATE ROLE clerk", ADD)], SYNC)
+        cluster.run(100 * MS)
+        assert total(cluster) == 1
+        assert [output.txn for output in session.outputs if output.txn is not None] == []
 
 
 @pytest.mark.parametrize(

@@ -287,7 +287,9 @@ async def _manage_roles(session: SqlSession, tokens: TokenStream, _: Portal) -> 
     address = session.runner.endpoints.client_address
     edit = EditRoles(session.user.account, role, command.sql, command.start, session.pid, address)
     session.channel.withdraw_promise()
-    for notice in await session.user.link.call(edit):
+    notices = await session.user.link.call(edit)
+    session.channel.has_committed = True
+    for notice in notices:
         session.warn("NOTICE", "00000", notice)
     return ResultSet(command.tag)
 
