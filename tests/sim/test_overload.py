@@ -113,6 +113,31 @@ def test_only_remote_clients_have_limits_on_transactions_and_requests(monkeypatc
         assert isinstance(client.response, TooManyRequests)
 
 
+def test_busy_holders_of_locks_starve_no_other_session() -> None:
+    with lockstep(*SETUP) as cluster:
+        server = SimServer(cluster)
+        bystander = server.connect()
+        bystander.run(IN_WORKER, ADD_TO_OTHER, ADD_TO_OTHER)  # makes the plans
+        holders = [server.connect() for _ in range(CROWD)]
+        for id, holder in enumerate(holders):
+            holder.send(f"BEGIN; INSERT INTO t VALUES ({100 + id}, 0)")
+        for holder in holders:
+            holder.answers()
+        env = server.driver.env
+        work = env.work
+        stalled = list[Any]()
+        with patch.object(env, "work", lambda *task: stalled.append(task) or (lambda: None)):
+            for holder in holders:
+                holder.send(*[IN_WORKER] * 5)
+            cluster.run(10 * MS)
+            bystander.send(ADD_TO_OTHER)
+            for _ in range(CROWD):
+                work(*stalled.pop(0))
+                cluster.run(5 * MS)
+            assert bystander.has_answered
+            assert not any(holder.has_answered for holder in holders)
+
+
 def test_statements_queue_while_the_workers_are_busy() -> None:
     with lockstep(*SETUP) as cluster:
         server = SimServer(cluster)

@@ -18,6 +18,7 @@ from nodes.gateway.tasks import Future
 MAX_WORKING = 64
 # Others may wait for the locks of an open transaction. So its statements go first, and have this many further permits.
 RESERVED_FOR_HOLDERS = 64
+MAX_OVERTAKES = 16  # one in this many of them takes the longest waiter along, so that nobody starves
 PERMIT_MS = 100
 CHECK_MS = 25
 
@@ -33,12 +34,17 @@ class AdmissionQueue:
         self._without_permit = 0  # the statements that still worked after their permits had expired, at the last check
         self._holders: deque[Future[None]] = deque()  # the waiting statements of sessions that hold locks
         self._others: deque[Future[None]] = deque()
+        self._overtakes = 0
         self._check_at_ms = 0
         self._has_timer = False
 
     def enter(self, holds_locks: bool) -> Future[None]:
         """Returns a future that ends when the statement may begin. `leave` must follow, also after an error."""
         permit: Future[None] = Future()
+        if holds_locks and self._others:
+            self._overtakes += 1
+            if self._overtakes % MAX_OVERTAKES == 0:
+                self._holders.append(self._others.popleft())
         (self._holders if holds_locks else self._others).append(permit)
         self._admit(self._scheduler.now_ms)
         return permit
