@@ -224,6 +224,7 @@ class Schedule:
         one_row = rng.choice((f"id = {key}", f"id = {key}", f"id = {key} AND {guard}", f"id + 0 = {key} AND {guard}"))
         rows = rng.choice((guard, f"id IN ({key}, {other})", f"id IN ({key}, {other}) AND {guard}"))
         lock = f"FOR {rng.choice(ROW_LOCKS)}"
+        upsert = f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT (id) DO UPDATE SET n = {table}.n + 1"
         steps = [
             Step(f"UPDATE {table} SET n = n + 1 WHERE {one_row}", may_stay=True),
             Step(f"UPDATE {table} SET n = n + 1 WHERE {one_row} RETURNING n", may_stay=True),
@@ -244,8 +245,8 @@ class Schedule:
                 Step(f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT DO NOTHING", may_stay=True),
                 Step(f"INSERT INTO {table} VALUES ({key}, NULL, 0), ({other}, NULL, 0) ON CONFLICT (id) DO NOTHING"),
                 Step(f"INSERT INTO {table} VALUES ({new}, {key}, 0) ON CONFLICT DO NOTHING", passing=["INSERT 0 0"]),
-                Step(f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT (id) DO UPDATE SET n = 2"),
-                Step(f"INSERT INTO {table} VALUES ({key}, {new}, 0) ON CONFLICT (id) DO UPDATE SET n = 2 WHERE false"),
+                Step(f"{upsert} RETURNING n", may_stay=True),
+                Step(f"{upsert} WHERE false"),
             ]
         if table in WITH_CHILDREN:
             steps += 2 * [
