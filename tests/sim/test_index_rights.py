@@ -5,9 +5,8 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import pytest
-from psycopg.pq import DiagnosticField
 
-from nodes.postgres.client.connection import PostgresConnection, Result
+from nodes.postgres.client.sandbox import Sandbox
 from nodes.postgres.worker import process
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
 from tests.support.tiers import long
@@ -33,16 +32,9 @@ WRITES = ("INSERT INTO t VALUES (2, 5)", "UPDATE t SET n = n + length(md5(''))",
     ],
 )
 def test_the_check_of_a_domain_runs_only_as_the_user(index: str) -> None:
-    messages = set[bytes]()
-    examine = PostgresConnection._examine
-
-    def noting_message(connection: PostgresConnection, notice: Result) -> str:
-        messages.add(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
-        return examine(connection, notice)
-
     with (
         lockstep(roles_sql(), "GRANT ALL ON SCHEMA public TO app") as cluster,
-        patch.object(PostgresConnection, "_examine", noting_message),
+        patch.object(Sandbox, "on_message", autospec=True, side_effect=Sandbox.on_message) as on_message,
     ):
         app = Client(cluster, 1, USER)
         for sql in (*SCHEMA, index):
@@ -50,4 +42,5 @@ def test_the_check_of_a_domain_runs_only_as_the_user(index: str) -> None:
         for sql in WRITES:
             process.disconnect()  # a session plans the CHECK only once
             app.rounds(sql)
-    assert {message for message in messages if message.startswith(b"runs as")} == {b"runs as app"}
+    messages = {call.args[1]["message"] for call in on_message.call_args_list}
+    assert {message for message in messages if message.startswith("runs as")} == {"runs as app"}
