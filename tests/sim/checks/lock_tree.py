@@ -5,9 +5,10 @@ A node is an ancestor of another if its bytes are a prefix of the other's (nodes
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from nodes.core.locks import JOIN, Mode, Resource
+from nodes.core.txn.entries import Spill
 from nodes.sql import keys
 from nodes.sql.images import Image
 from nodes.sql.schema import TableDef
@@ -22,6 +23,21 @@ def lock_paths(image: Image, table: TableDef) -> list[list[bytes]]:
     if image.row is not None:
         found.append([image.row[i] for i in table.primary_key])
     return [[keys.encode(types[:width], key[:width]) for width in range(len(types) + 1)] for key in found]
+
+
+def locks_of_spill(spill: Spill, table_of: Callable[[int], TableDef | None]) -> list[tuple[Resource, Mode]]:
+    """Returns the weakest locks that the spill's transaction may have."""
+    if spill.ddl is not None:
+        return [((id, b""), Mode.X) for id in spill.ddl.locked_ids]
+    table = table_of(spill.images[0].table)
+    assert table is not None, "the spill belongs to a table that this shard does not have"
+    locks = [((table.id, b""), Mode.IX)]
+    for image in spill.images:
+        paths = lock_paths(image, table)
+        for path in paths:
+            locks += [((table.id, node), Mode.IX) for node in path[:-1]]
+            locks.append(((table.id, path[-1]), Mode.NX if paths[:1] == paths[1:] else Mode.X))
+    return locks
 
 
 def may_write(held: HeldLocks, table: int, path: list[bytes], keeps_key: bool = False) -> bool:

@@ -2,7 +2,8 @@
 
 *Invariants checked* (docs/architecture/overview.md#invariants):
 - 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and on
-  the tables of its spills until they are committed or given up. A schema change is evaluated under X on its new names.
+  the rows and entries of its spills until they are committed or given up. A schema change is evaluated under X on its
+  new names.
 - 13: an older transaction waits for a younger one-shot request only while that is in flight and is being wounded.
   Every waiter has a blocker, and no cycle of waits across shards lasts.
 
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from nodes.core.entry import Entry
 from nodes.core.locks import CONFLICT, JOIN, LockTable, Mode, Resource, Waiter
 from nodes.core.membership import CONFIG_CHANGE_PREFIX
-from nodes.core.txn.entries import CommitTxn, EndTxn, PrepareTxn, decode_shard_entry
+from nodes.core.txn.entries import CommitTxn, EndTxn, PrepareTxn, Spill, decode_shard_entry
 from nodes.core.txn.messages import Wound
 from nodes.core.txn.participant.active_txn import ActiveState, ActiveTxn
 from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
@@ -27,7 +28,7 @@ from nodes.core.txn.participant.lock_planning import planned_locks
 from nodes.replicas.group import Group
 from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, TEXT, TableDef
-from tests.sim.checks.lock_tree import holds, is_prefix, lock_paths, may_write
+from tests.sim.checks.lock_tree import holds, is_prefix, lock_paths, locks_of_spill, may_write
 from tests.sim.checks.priorities import PriorityMonitor
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
@@ -53,6 +54,8 @@ class LockMonitor:
         self._wounded: dict[tuple[str, int, bytes, bytes], int] = {}  # group, epoch, winner, victim -> tick
         self._seen_at: dict[tuple[str, int, bytes, bytes], int] = {}  # the same key -> tick when the wait was seen
         self._edges: dict[tuple[str, bytes, bytes], int] = {}  # group, waiter, blocker -> start of the wait
+        # group, epoch, txn, number -> the locks that this spill needs
+        self._spill_locks: dict[tuple[str, int, bytes, int], list[tuple[Resource, Mode]]] = {}
 
     # -- held locks
 
@@ -144,7 +147,10 @@ class LockMonitor:
                 if entry.data and not entry.data.startswith(CONFIG_CHANGE_PREFIX)
                 else None
             )
-            if isinstance(decoded, EndTxn):
+            if isinstance(decoded, Spill):
+                spill = (group.group, group.served_epoch, decoded.txn, decoded.number)
+                self._spill_locks[spill] = locks_of_spill(decoded, participant.state.engine.table)
+            elif isinstance(decoded, EndTxn):
                 decoded = participant.state.prepared.get(decoded.txn)
             elif isinstance(decoded, PrepareTxn | CommitTxn) and decoded.txn not in participant.active:
                 decoded = None
@@ -195,6 +201,8 @@ class LockMonitor:
         for txn, spilled in participant.state.spilled.items():
             in_tables = {table for table, _ in spilled.rows.values()}
             wanted = [((table, b""), Mode.IX) for table in in_tables]
+            for number in range(1, spilled.count + 1):  # those of earlier leaders are not known here
+                wanted += self._spill_locks.get((group.group, group.served_epoch, txn, number), [])
             held = with_spilled(participant.locks, txn, wanted)
             require(holds(held, wanted), LOCKS, f"{group.group}: spills are not locked")
         for waiter in participant.locks._waiters.values():

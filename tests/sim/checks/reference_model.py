@@ -36,7 +36,7 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord
 from nodes.sql import keys
 from nodes.sql.images import Image
 from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, TableDef
-from tests.sim.checks.lock_tree import lock_paths, may_write
+from tests.sim.checks.lock_tree import lock_paths, locks_of_spill, may_write
 from tests.sim.coverage import count
 from tests.sim.env.timeline import MS, Timeline
 from txstore.protocol import ids
@@ -179,16 +179,7 @@ class ShardModel:
             self._define(entry.ddl, FOREVER)
 
     def _locks_of(self, spill: Spill) -> list[tuple[int, bytes, Mode]]:
-        """Returns the weakest locks that the spill's transaction may have."""
-        if spill.ddl is not None:
-            return [(table, b"", Mode.X) for table in spill.ddl.locked_ids]
-        locks = [(spill.images[0].table, b"", Mode.IX)]
-        for image in spill.images:
-            paths = lock_paths(image, self.tables[image.table])
-            for path in paths:
-                locks += [(image.table, node, Mode.IX) for node in path[:-1]]
-                locks.append((image.table, path[-1], Mode.NX if paths[:1] == paths[1:] else Mode.X))
-        return locks
+        return [(table, key, mode) for (table, key), mode in locks_of_spill(spill, self.tables.get)]
 
     def _undo_spill(self, entry: UndoSpill) -> None:
         require(entry.txn not in self.prepared, "4 atomicity", f"{self.group} undoes the prepared {entry.txn.hex()}")
