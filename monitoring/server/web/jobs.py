@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import time
 from collections.abc import Callable
 from functools import partial
@@ -28,9 +27,7 @@ from txstore.errors import ErrorInfo, TxnOutcome
 from txstore.problems import SAFE_METHODS
 
 _rejections = ThrottledLog(logging.getLogger("txstore.web"))
-# These paths are posted to, but commit nothing.
-_QUERY_PATH = "/api/v1/queries"
-_STEP_PATH = re.compile(r"/api/v1/transactions/[^/]+/(statements|rollback|savepoints(/[^/]+/rollback)?)")
+_QUERY_PATH = "/api/v1/queries"  # it is posted to, but only reads
 
 Handler = Callable[["HttpJob"], RawResponse]
 
@@ -135,11 +132,8 @@ class HttpJob:
     def _interruption(self, reason: str) -> RawResponse:
         """Returns the error for a request that was stopped while it ran.
 
-        One that may commit has an unknown outcome.
+        A write has an unknown outcome. So has a step of an open transaction, because a later commit may include it.
         """
-        if _STEP_PATH.fullmatch(self.scope["path"]):
-            message = f"The request {reason} and was stopped. It has committed nothing: roll the transaction back."
-            return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN), 1)
         if self.scope["method"] in SAFE_METHODS or self.scope["path"] == _QUERY_PATH:
             message = f"The request {reason} and was stopped. Nothing happened."
             return problem(ErrorInfo("unavailable", message, outcome=TxnOutcome.DID_NOT_HAPPEN, retryable=True), 1)

@@ -256,14 +256,14 @@ def test_a_request_ends_at_the_servers_timeout(strict: WebServer, tokens: dict[s
     check_problem(response, 504, "outcome_unknown")
 
 
-def test_a_stopped_statement_of_an_open_transaction_has_committed_nothing(
+def test_a_stopped_statement_may_be_part_of_its_open_transaction(
     strict: WebServer, tokens: dict[str, str], locked_row: int
 ) -> None:
     api = ApiClient(strict.address, tokens["bystander"])
     url = api.request("POST", PATH, b'{"mode": "interactive"}').headers["location"]
     update = {"sql": "UPDATE rows SET v = v + 1 WHERE id = $1", "params": [locked_row]}
-    problem = api.request("POST", f"{url}/statements", json.dumps({"statements": [update]}).encode()).body
-    assert (problem["status"], problem["outcome"], problem["retryable"]) == (503, "did_not_happen", False)
+    response = api.request("POST", f"{url}/statements", json.dumps({"statements": [update]}).encode())
+    check_problem(response, 504, "outcome_unknown")
 
 
 @pytest.fixture
