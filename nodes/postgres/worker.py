@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from nodes.core.engine import Evaluator
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.databases import Catalogs, PastRead, suffix_of
+from nodes.postgres.catalog.kept_rows import KeptRows
 from nodes.postgres.client.builds import BUILD_SQL
 from nodes.postgres.client.connection import PostgresConnection, PostgresLost
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
@@ -205,16 +206,16 @@ class _WorkerState:
             self.on_broken([(entry.id, entry.version, f"{entry.kind} {entry.sql_name} {where}") for entry in entries])
 
     def tidy_up(self) -> None:
-        """Ends the transaction of the database in use, unless it `keeps_rows`. Closes it if it keeps much memory."""
+        """Ends the transaction of the database in use, unless it has `kept_rows`. Closes it if it is bloated."""
         if self.database is not None:
-            if not self.keeps_rows:
+            if self.kept_rows is None:
                 self.database.connection.settle()
             if self.database.connection.is_bloated:
                 self.disconnect()
 
     @property
-    def keeps_rows(self) -> bool:
-        return self.database is not None and self.database.kept_rows is not None
+    def kept_rows(self) -> KeptRows | None:
+        return None if self.database is None else self.database.kept_rows
 
     def release_rows(self) -> None:
         """Stops keeping rows for a run that has not come (catalog/kept_rows.py)."""

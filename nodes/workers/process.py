@@ -70,12 +70,14 @@ def serve(channel: socket.socket) -> None:
     send(WorkerReady(os.getpid()))
     garbage = GcTrigger()  # planning leaves reference cycles that are large, but too few to reach GC_THRESHOLD
     while (body := _read_frame(channel)) is not None:
+        earlier_rows = process.kept_rows
         send(runner.run(body))
         process.tidy_up()
         runner.close_deleted_stores()
         runner.close_bloated_connections(len(body))
         garbage.poll()
-        if process.keeps_rows and not select.select([channel], [], [], KEEP_ROWS_S)[0]:
+        rows = process.kept_rows
+        if rows is not None and (rows is earlier_rows or not select.select([channel], [], [], KEEP_ROWS_S)[0]):
             process.release_rows()
 
 
