@@ -765,7 +765,9 @@ def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, LockMode]]:
     # SKIP LOCKED has the keys of its chosen rows only as parameters, so these stand in for a key.
     if fragment.rows is not None and fragment.rows.wait == WaitPolicy.SKIP_LOCKED and not fragment.rows.defers_locks:
         return [(fragment.tables[0][0], repr(fragment.params).encode(), fragment.rows.mode)]
-    return [(lock.table, lock.key, lock.mode) for lock in fragment.locks if not lock.is_intention]
+    # A shard may skip a brief lock, so that must not count as keeping its row unchanged.
+    locks = [lock for lock in fragment.locks if not lock.is_intention]
+    return [(lock.table, lock.key, LockMode.S if lock.is_brief else lock.mode) for lock in locks]
 
 
 class LatestAccess(ShardAccess):
