@@ -51,8 +51,8 @@ class AdmissionQueue:
 
     def leave(self, permit: Future[None]) -> None:
         """Gives back a permit, or a place in the queue."""
-        self._permits.pop(permit, None)
-        permit.resolve()
+        if self._permits.pop(permit, None) is None:
+            permit.resolve()
         if self._holders or self._others:
             self._admit(self._scheduler.now_ms)
 
