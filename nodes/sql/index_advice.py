@@ -110,7 +110,7 @@ def _missing_keys(stored: IndexedTable, scan: Scan, equal: list[EqualityFilter],
     known = [([equality.compared], [(value,) for value in equality.constants or [None]]) for equality in equal]
     if _is_served(stored, index, dataclasses.replace(row_filter, equal=known)):
         return []
-    return keys if best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) is index else []
+    return keys if best_index(IndexedTable(stored.table, [*stored.indexes, index]), row_filter) == index else []
 
 
 def _is_served(stored: IndexedTable, wanted: TableDef, row_filter: RowFilter) -> bool:
