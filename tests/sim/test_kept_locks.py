@@ -269,6 +269,14 @@ def test_a_duplicate_waits_only_for_a_writer_of_its_row() -> None:
         assert stage.b.answers() == ["INSERT 0 1"]
 
 
+def test_a_duplicate_waits_for_no_locker_although_its_statement_also_skips_its_own_rows() -> None:
+    with staged() as stage:
+        stage.a.run("SELECT FROM t WHERE id = 4 FOR UPDATE")
+        stage.b.run("UPDATE t SET n = n + 1 WHERE id IN (1, 2, 3, 5)")
+        rows = ", ".join(f"({id}, NULL, 0)" for id in range(1, 6))
+        assert stage.at_once(stage.b, f"INSERT INTO t VALUES {rows} ON CONFLICT (id) DO NOTHING") == ["INSERT 0 0"]
+
+
 def test_a_duplicate_stops_waiting_when_the_write_of_its_row_is_undone() -> None:
     with staged() as stage:
         stage.a.run(f"SELECT FROM t WHERE id = 4 FOR UPDATE; SAVEPOINT s; {ADD(4)}")

@@ -103,7 +103,10 @@ def evaluate_at_once(state: ShardState, active: ActiveTxn) -> Evaluation | None:
     if stale_names(state, active) is not None or not limits.may_run_inline(active.fragments):
         return None
     evaluation = _evaluate(state, active, active.fragments)
-    if evaluation is None or evaluation.images or limits.check_limits((), evaluation.rows) is not None:
+    if evaluation is None or limits.check_limits((), evaluation.rows) is not None:
+        return None
+    # The images of a read are only the transaction's earlier writes.
+    if evaluation.images and any(fragment.writes for fragment in active.fragments):
         return None
     if (outdated := snapshot_isolation.check_step(state, active, evaluation.error is not None)) is not None:
         return Evaluation([], [], outdated)
