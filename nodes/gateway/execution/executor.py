@@ -530,8 +530,12 @@ class Executor:
             bound_statements, rows, self._user, self._deadline
         )
 
-    def _on_shards(self, bound_statements: list[BoundStatement]) -> Awaitable[Rows]:
-        return self._access.run(parts_of(bound_statements), self._deadline)
+    async def _rows_to_explain(self, bound_statements: list[BoundStatement]) -> Rows:
+        """Runs the fragments of one EXPLAIN. The table cache counts that like the statement itself."""
+        rows = await self._access.run(parts_of(bound_statements), self._deadline)
+        if self._access.can_restart:
+            self._gateway.table_cache.record_pushdown(bound_statements[0], rows, self._user)
+        return rows
 
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
         """Runs a statement that is not direct: a description, SET CONSTRAINTS, a gathered statement or EXPLAIN.
@@ -573,7 +577,7 @@ class Executor:
         bound.outcome.rows_by_table = None  # the shards run it, so all rows are of its only table
         bound.outcome.matches_by_table = None
         if bound.is_explained:
-            return [await explain.direct(self._gateway, reads, bound, self._on_shards)]
+            return [await explain.direct(self._gateway, reads, bound, self._rows_to_explain)]
         return await self.run_direct([bound]) if bound.fragments else [Result()]
 
     async def _gathered(
