@@ -175,7 +175,7 @@ def test_a_worker_checks_the_changes_that_the_embedded_database_has_made(monkeyp
     schema = Schema("CREATE TABLE t (id INT PRIMARY KEY)", f"GRANT {privilege} ON t TO txstore_reader")
     statement = schema.bind("WITH unused AS (SELECT) DELETE FROM t").gathered
     statement.plan = replace(statement.plan, context=StatementContext(role_id=READER))
-    monkeypatch.setattr("nodes.postgres.session.context.set_role_sql", lambda database: "")  # as after an escape
+    monkeypatch.setattr("nodes.postgres.session.context.set_role_sql", lambda *_: "")  # as after an escape
     found = EvaluateGathered(ReadContext(0, schema.shards), statement, (), [[b"[[1]]"]], [], b"").run(schema.engine)
     assert (found.error and found.error.sqlstate, bool(found.steps)) == (sqlstate, not sqlstate)
 
@@ -194,6 +194,7 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     reviewed = {"cluster_rows", "lock_table", "number_planning", *random, *[f"real_{name}" for name in built_in]}
     reviewed |= {"ask_session", "figures", "read_clock", "real_clock_timestamp", "real_timeofday", "uuidv1"}
     reviewed |= {"refresh", "run_command", "run_ddl", "truncate"}  # they work only while the sandbox watches
+    reviewed |= {"clock_time", "real_pg_sleep"}  # they only read the clock, or wait
     reviewed |= {"listen", "record"}  # they only report
     reviewed |= {"checkpoint", "log_ddl", "switch_in_code", "note_truncation"}  # they act only in a replayed run
     reviewed |= {"call_for", "truncation"}  # they return a text
