@@ -12,7 +12,7 @@ import pytest
 from nodes.core.engine import StoreBlocked
 from nodes.core.work import ReadRows
 from nodes.postgres import loader
-from nodes.postgres.execution import evaluation
+from nodes.postgres.execution import evaluation, memory_tables
 from nodes.sql.gather import costs
 from nodes.sql.gather.rows import max_count
 from tests.sim.env.runtime import SimEnvironment
@@ -113,7 +113,7 @@ def test_an_unused_column_is_not_read_and_no_rule_misses_it(session: SimSession,
 def test_many_rows_get_no_entries_in_the_indexes_of_unused_columns(session: SimSession) -> None:
     sql = "SELECT sum(length(title)) FROM pages WHERE md5(slug) <> ''"
     with (
-        patch.object(evaluation, "MAX_LOADED_ENTRIES", 1_000),
+        patch.object(memory_tables, "MAX_LOADED_ENTRIES", 1_000),
         patch.object(loader, "resume_rules_sql", side_effect=loader.resume_rules_sql) as resume,
     ):
         assert session.run(sql)[0] == ["1200"]

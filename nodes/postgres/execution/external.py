@@ -1,6 +1,6 @@
-"""Evaluates a statement whose rows or changes do not fit in memory (docs/architecture/sql.md#large-statements).
+"""Serves an evaluation whose rows or changes do not fit in memory (docs/architecture/sql.md#large-statements).
 
-It works like evaluation.py, but batch by batch. The rows come from temporary files, and the changes go to such files.
+It works like memory_tables.py, but batch by batch. The rows come from temporary files, and the changes go to such ones.
 A cursor that was opened before the statement still shows the old rows, in the order in which they were loaded. So each
 loaded row can be paired with its *ctid*, which is the place of a row's version in PostgreSQL's table.
 
@@ -11,23 +11,33 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.client.connection import Result
+from nodes.postgres.client.prepared import script_of
 from nodes.postgres.client.temp_files import space
+from nodes.postgres.execution import statement_setup
+from nodes.postgres.execution.change_limits import encoded_steps
 from nodes.postgres.execution.deltas import split_deltas
-from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult, encoded_steps
+from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
+from nodes.postgres.execution.memory_tables import fill_again
+from nodes.postgres.execution.program import Compare, PlainStatement, Program
+from nodes.postgres.execution.transaction import RunTransaction
 from nodes.postgres.worker import with_database
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import Row
 from nodes.sql.plans.gathered import IndexedTable
+from nodes.sql.schema import TableDef
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, TooLarge
 from txstore.protocol.quoting import quote_literal
 
 # These limit a batch of changed rows.
@@ -51,13 +61,12 @@ class EvaluateExternal(msgspec.Struct, array_like=True, tag="external"):
     directory: str
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        return with_database(
-            evaluator,
-            self.work.catalog_ts,
-            lambda database: ExternalEvaluation(database, self).run(),
-            self.work.layer,
-            self.work.gathered.plan.context,
-        )
+        work = self.work
+        return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
+
+    def _run(self, database: EmbeddedDatabase) -> GatherResult:
+        txn = RunTransaction(database, replace(self.work, plan_id=0))  # only a pipeline gains from a known plan
+        return Evaluation(txn, FileTables(txn, self), PlainStatement(txn)).run()
 
 
 class ChosenRows(msgspec.Struct, array_like=True):
@@ -67,26 +76,36 @@ class ChosenRows(msgspec.Struct, array_like=True):
     packed: bytes
 
 
-class ExternalEvaluation(Evaluation):
-    """One run of a statement whose rows are in temporary files, and whose changes go to such files."""
+class FileTables:
+    """The `Tables` whose rows are in the temporary files of a task, and whose changes go to such files."""
 
     chunk_rows = 8  # libpq holds this many rows of the result, however wide they are
 
-    def __init__(self, database: EmbeddedDatabase, task: EvaluateExternal) -> None:
-        super().__init__(database, task.work)
+    def __init__(self, txn: RunTransaction, task: EvaluateExternal) -> None:
+        self._txn = txn
+        self._database = txn.database
+        self._work = txn.work
+        self._plan = txn.plan
         self._task = task
-        self._connection = database.connection
+        self._connection = txn.database.connection
         self._batch_count = self._changed_rows = 0
         self._insertions: list[str] = []  # the files with new keys, which follow all others
-        self._row_counts = [0] * len(self._rows)  # are known once the tables are filled
+        self._row_counts = [0] * len(self._txn.rows)  # are known once the tables are filled
 
-    def _batches(self, at: int) -> Iterator[list[Row]]:
+    def can_hold(self, entry: TableDef) -> bool:
+        return True
+
+    def suit_pipeline(self) -> bool:
+        return False
+
+    def batches(self, at: int) -> Iterator[list[Row]]:
         """Yields the rows of one table: first those in memory, and then those of each file. The rows from dependent
         reads are in memory. If a file has such a row too, that copy is skipped.
         """
-        yield from super()._batches(at)
+        if self._txn.rows[at]:
+            yield self._txn.rows[at]
         table = self._plan.tables[at].table
-        keys_in_memory = {rows.key_of(table, row) for row in self._rows[at]}
+        keys_in_memory = {rows.key_of(table, row) for row in self._txn.rows[at]}
         for name in self._task.files[at]:
             batch = rows.unpack(table, msgspec.msgpack.decode(space.read(name)))
             if keys_in_memory:
@@ -94,7 +113,17 @@ class ExternalEvaluation(Evaluation):
             if batch:
                 yield batch
 
-    def _try_to_fill(self, suspends: bool) -> list[Result]:
+    def fill(self, program: Program) -> list[Result]:
+        self._txn.has_left = False
+        self._database.release_rows()
+        try:
+            return self._try_to_fill(program)
+        except BadRequest, ConstraintViolation, NotSupported, TooLarge:
+            if not self._connection.is_open:
+                raise
+        return fill_again(self._txn, self.batches, partial(self._try_to_fill, program))
+
+    def _try_to_fill(self, program: Program) -> list[Result]:
         """Fills the tables from the files, and opens the cursors that will show their old rows.
 
         It always suspends the rules, because building an index afterwards is faster. It truncates the tables first,
@@ -102,7 +131,8 @@ class ExternalEvaluation(Evaluation):
         """
         plan = self._plan
         tables = [stored.table for stored in self._plan.tables]
-        script = [self._begin_sql(), "SET LOCAL synchronize_seqscans = off", "CALL txstore_mute(NULL, false)"]
+        script = [script_of(program.first_commands())]
+        script += ["SET LOCAL synchronize_seqscans = off", "CALL txstore_mute(NULL, false)"]
         script += [loader.as_table(table, f"TRUNCATE {table.sql_name} CASCADE") for table in tables]
         script.append(loader.suspend_rules_sql(tables))
         skipped_indexes = ["'{}'"]
@@ -110,11 +140,11 @@ class ExternalEvaluation(Evaluation):
             name = quote_literal(table.sql_name)
             # A table that is only read may lack the columns that the statement does not use, and their indexes.
             if at not in plan.written:
-                script.append(f"CALL txstore_allow_nulls({name}, {self._used_columns_sql(at)})")
-                skipped_indexes.append(self._unused_indexes_sql(at, len(self._task.files[at]) <= SMALL_FILES))
+                script.append(f"CALL txstore_allow_nulls({name}, {self._txn.used_columns_sql(at)})")
+                skipped_indexes.append(self._txn.unused_indexes_sql(at, len(self._task.files[at]) <= SMALL_FILES))
             script += [loader.copy_in(table, [])[0], loader.analyze_sql(table.sql_name)]
-        script.append(self._resume_sql(" || ".join(skipped_indexes)))
-        for at, stored in enumerate(self._written):
+        script.append(self._txn.resume_sql(" || ".join(skipped_indexes)))
+        for at, stored in enumerate(self._txn.written):
             script.append(
                 f"DECLARE {_SECRET}old_ctids{at} NO SCROLL CURSOR FOR SELECT ctid FROM {stored.table.sql_name}"
             )
@@ -123,31 +153,32 @@ class ExternalEvaluation(Evaluation):
         for scan in plan.skip_locked_scans:
             query = f"SELECT ctid FROM {tables[scan.table].sql_name}"
             script.append(f"DECLARE {_SECRET}unlocked{scan.table} NO SCROLL CURSOR FOR {query}")
-        self._connection.run("; ".join([*script, self._session_sql()]), list(map(self._copy_data, range(len(tables)))))
+        script.append(statement_setup.script(self._txn, program))
+        self._connection.run("; ".join(script), list(map(self._copy_data, range(len(tables)))))
         return []
 
     def _copy_data(self, at: int) -> Iterator[bytes]:
         self._row_counts[at] = 0
-        for batch in self._batches(at):
+        for batch in self.batches(at):
             self._row_counts[at] += len(batch)
             yield loader.copy_in(self._plan.tables[at].table, batch)[1]
 
-    def _row_count(self, at: int) -> int:
+    def row_count(self, at: int) -> int:
         return self._row_counts[at]
 
-    def _roll_back(self, filled: dict[str, int]) -> None:
-        self._database.roll_back(dict.fromkeys(filled, self._added))  # this also clears their statistics
+    def roll_back(self, filled: dict[str, int], is_restorable: bool) -> None:
+        self._database.roll_back(dict.fromkeys(filled, self._txn.added))  # this also clears their statistics
         self._database.roll_back()
 
-    def _find_conflicts(self, outcome: GatherResult, filled: dict[str, int]) -> None:
+    def find_conflicts(self, outcome: GatherResult, program: Program, filled: dict[str, int]) -> None:
         """Asks for the whole written tables, instead of the rows that may conflict."""
-        outcome.needed_tables = {stored.table.id for stored in self._written}
+        outcome.needed_tables = {stored.table.id for stored in self._txn.written}
 
-    def _add_locked(self, outcome: GatherResult, free: list[Result]) -> None:
+    def read_back(self, outcome: GatherResult) -> None:
         """Writes the rows that SKIP LOCKED has chosen to files. They are locked, so their `xmax` is not 0."""
         for scan in self._plan.skip_locked_scans:
             table = self._plan.tables[scan.table].table
-            for batch in self._batches(scan.table):
+            for batch in self.batches(scan.table):
                 ctids = [
                     ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM {_SECRET}unlocked{scan.table}")
                 ]
@@ -155,28 +186,28 @@ class ExternalEvaluation(Evaluation):
                 untouched = {ctid for (ctid,) in self._connection.rows(f"SET LOCAL enable_seqscan = off; {query}")}
                 chosen = [row for row, ctid in zip(batch, ctids, strict=True) if ctid not in untouched]
                 for part in [chosen[at : at + BATCH_ROWS] for at in range(0, len(chosen), BATCH_ROWS)]:
-                    read = self._locking_read(scan, [rows.key_of(table, row) for row in part])
+                    read = self._txn.locking_read(scan, [rows.key_of(table, row) for row in part])
                     outcome.locked_files.append(f"{self._task.directory}/locked{len(outcome.locked_files)}")
                     space.write(outcome.locked_files[-1], msgspec.msgpack.encode(ChosenRows(read, rows.pack(part))))
 
-    def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
+    def add_changes(self, outcome: GatherResult, compare: Compare) -> None:
         self._connection.run("SET LOCAL enable_seqscan = off; SET LOCAL cursor_tuple_fraction = 1")
-        with loader.refusing_virtual_errors([written.table for written in self._written]):
-            for number, stored in enumerate(self._written):
+        with loader.refusing_virtual_errors([written.table for written in self._txn.written]):
+            for number, stored in enumerate(self._txn.written):
                 self._connection.run(f"CREATE TABLE {_SECRET}seen{number} (seen tid)")
-                for deltas in self._updated_and_deleted(number, stored):
+                for deltas in self._updated_and_deleted(number, stored, compare):
                     self._save(outcome, deltas)
-                for deltas in self._inserted(number, stored):
+                for deltas in self._inserted(number, stored, compare):
                     self._save(outcome, deltas)
         outcome.change_files += self._insertions
 
-    def _updated_and_deleted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
+    def _updated_and_deleted(self, number: int, stored: IndexedTable, compare: Compare) -> Iterator[Deltas]:
         """Yields the changes to the old rows of the written table with this `number`, in batches. It notes where their
         newest versions are in a table `seen`, for `_inserted`.
         """
         connection = self._connection
         name = stored.table.sql_name
-        for batch in self._batches(self._plan.written[number]):
+        for batch in self.batches(self._plan.written[number]):
             old_ctids = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
             # For each old ctid, this gives that of the row's newest version.
             new_ctids = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old_ctids)}')")[0][
@@ -193,9 +224,9 @@ class ExternalEvaluation(Evaluation):
                     connection.run(f"MOVE {old_rows}")
                 else:
                     (before,) = connection.run(f"FETCH {old_rows}")
-                    yield self._compare_batch(stored, batch[part], before, new_ctids[part])
+                    yield self._compare_batch(compare, stored, batch[part], before, new_ctids[part])
 
-    def _inserted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
+    def _inserted(self, number: int, stored: IndexedTable, compare: Compare) -> Iterator[Deltas]:
         """Yields the rows that are no version of an old row, in batches."""
         unseen = f"NOT EXISTS (SELECT FROM {_SECRET}seen{number} AS s WHERE s.seen = t.ctid)"
         query = f"{_SIZES.format(stored.table.sql_name)} WHERE {unseen}"
@@ -205,18 +236,20 @@ class ExternalEvaluation(Evaluation):
         )
         while sizes := self._connection.rows(f"FETCH {BATCH_ROWS} FROM {_SECRET}new_ctids{number}"):
             for part in _slices([int(size) for _, size in sizes]):
-                yield self._compare_batch(stored, [], nothing, [ctid for ctid, _ in sizes[part]])
+                yield self._compare_batch(compare, stored, [], nothing, [ctid for ctid, _ in sizes[part]])
 
     def _select(self, stored: IndexedTable, ctids: list[str]) -> Result:
         """Returns the rows at these ctids, with their keys in the table's indexes."""
         query = loader.select_all_sql(stored.table, stored.indexes, f"WHERE ctid = ANY({_array(ctids)})")
         return self._connection.run(query)[0]
 
-    def _compare_batch(self, stored: IndexedTable, gathered: list[Row], before: Result, ctids: list[str]) -> Deltas:
+    def _compare_batch(
+        self, compare: Compare, stored: IndexedTable, gathered: list[Row], before: Result, ctids: list[str]
+    ) -> Deltas:
         """Compares the rows `before` with those that are at these `ctids` after the statement."""
         self._batch_count += 1
         key_prefix = self._work.seed + self._batch_count.to_bytes(4, "big")
-        return self._compare(stored, gathered, before, self._select(stored, ctids), key_prefix)
+        return compare(stored, gathered, before, self._select(stored, ctids), key_prefix)
 
     def _save(self, outcome: GatherResult, deltas: Deltas) -> None:
         """Writes the steps and the checks of one batch to files, and adds its dependent reads to the result. After many
@@ -225,7 +258,7 @@ class ExternalEvaluation(Evaluation):
         context = self._work.context
         plan = self._plan
         complete = {
-            entry.id: TableDelta(entry) for stored in self._written for entry in (stored.table, *stored.indexes)
+            entry.id: TableDelta(entry) for stored in self._txn.written for entry in (stored.table, *stored.indexes)
         }
         complete |= deltas
         self._changed_rows += max(max(len(delta.removed), len(delta.added)) for delta in deltas.values())

@@ -15,7 +15,8 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
-from nodes.postgres.execution.evaluation import GatherResult, encoded_steps
+from nodes.postgres.execution.change_limits import encoded_steps
+from nodes.postgres.execution.evaluation import GatherResult
 from nodes.postgres.worker import with_database
 from nodes.sql import versions
 from nodes.sql.gather import indexes

@@ -22,10 +22,13 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.catalog.databases import suffix_of
-from nodes.postgres.client.connection import Result, drop_database, texts
+from nodes.postgres.client.connection import CHUNK_ROWS, Result, drop_database, texts
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.temp_files import CACHE_DATABASE, space
+from nodes.postgres.execution import statement_setup
 from nodes.postgres.execution.evaluation import EvaluateGathered, Evaluation, GatherResult
+from nodes.postgres.execution.program import Compare, PlainStatement, Program
+from nodes.postgres.execution.transaction import RunTransaction
 from nodes.postgres.session.context import leave_sql
 from nodes.postgres.worker import process
 from nodes.sql.databases import database_def
@@ -250,7 +253,7 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
             ]
             result = None
             if self.work is not None and all(since <= self.ts <= until for since, until in reached):
-                result = _CachedEvaluation(cache, self.work).run()
+                result = _select(cache, self.work)
                 if evaluator.catalog_version != cache.database.entries.version:
                     result = None  # another worker may have replaced a view or a type just before the statement
             return reached, result
@@ -280,43 +283,58 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
         return Unchanged(state.changed_ts, max(state.changed_ts, known.until, until))
 
 
-class _CachedEvaluation(Evaluation):
-    """Evaluates a SELECT on the copies, instead of on rows that it loads."""
+def _select(cache: LockedCache, work: EvaluateGathered) -> GatherResult:
+    database = cache.database
+    database.context = work.gathered.plan.context
+    database.entries.search_path = database.context.search_path
+    txn = RunTransaction(database, work)
+    return Evaluation(txn, _CachedTables(txn, cache), PlainStatement(txn)).run()
 
-    def __init__(self, cache: LockedCache, work: EvaluateGathered) -> None:
-        super().__init__(cache.database, work, may_pipeline=True)
-        cache.database.context = work.gathered.plan.context
-        cache.database.entries.search_path = cache.database.context.search_path
+
+class _CachedTables:
+    """The `Tables` that are the copies. They have their rows already, and nothing writes them."""
+
+    chunk_rows = CHUNK_ROWS
+
+    def __init__(self, txn: RunTransaction, cache: LockedCache) -> None:
+        self._txn = txn
+        self._database = txn.database
+        self._plan = txn.plan
         self._unlock = cache.unlock
         self._read_before: list[int] = []
 
-    def _load(self, entries: list[TableDef]) -> None:
-        # Foreign keys are left out, because each copy advances by itself, and a change of one must not act on another.
-        super()._load([entry for entry in entries if entry.kind != EntryKind.FOREIGN_KEY])
+    def can_hold(self, entry: TableDef) -> bool:
+        # Each copy advances by itself, and a change of one must not act on another.
+        return entry.kind != EntryKind.FOREIGN_KEY
 
-    def _fill(self) -> list[Result]:
+    def suit_pipeline(self) -> bool:
+        return True
+
+    def row_count(self, at: int) -> int:
+        return 0
+
+    def batches(self, at: int) -> Iterator[list[Row]]:
+        return iter(())
+
+    def fill(self, program: Program) -> list[Result]:
         """Takes a snapshot of the copies, and then releases the cache's lock. The first SELECT fixes the snapshot."""
         names = ", ".join([stored.table.sql_name for stored in self._plan.tables])
         begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE"
         script = f"{begin}; {self._rows_read_sql()}; SET LOCAL lock_timeout = 0"
         connection = self._database.connection
-        if self._enter is None:
-            results = connection.run(f"{script}; {self._session_sql()}")
+        if self._txn.enter is None:
+            results = connection.run(f"{script}; {statement_setup.script(self._txn, program)}")
         else:
-            results = connection.fetch([*commands_of(script), *self._session_commands(), *self._enter])
-            connection.send_ahead([*self._commands_ahead(), *self._last_commands()])
+            setup = statement_setup.commands(self._txn, program, has_large_tables=True)
+            results = connection.fetch([*commands_of(script), *setup, *self._txn.enter])
+            connection.send_ahead([*program.commands_ahead(), *self._last_commands()])
         self._read_before = _numbers(results[0])
         self._unlock()
         return []
 
-    def _may_use_generic_plan(self) -> bool:
-        return False  # in large tables, the best plan depends on the values
-
-    def _execute(self, before: list[Result]) -> GatherResult:
-        outcome = super()._execute(before)
+    def read_back(self, outcome: GatherResult) -> None:
         read_after = _numbers(self._database.connection.fetch(self._last_commands())[-1])
         outcome.cached_rows_read = [now - earlier for now, earlier in zip(read_after, self._read_before, strict=True)]
-        return outcome
 
     def _last_commands(self) -> tuple[Command, ...]:
         return commands_of(f"{leave_sql(self._database, self._plan.times)}; {self._rows_read_sql()}")
@@ -329,8 +347,14 @@ class _CachedEvaluation(Evaluation):
         names = [quote_literal(stored.table.sql_name) for stored in self._plan.tables]
         return "SELECT " + ", ".join([f"pg_catalog.txstore_rows_read({name})" for name in names])
 
-    def _roll_back(self, filled: dict[str, int]) -> None:
+    def add_changes(self, outcome: GatherResult, compare: Compare) -> None:
+        raise AssertionError("only a SELECT runs on the copies")
+
+    def roll_back(self, filled: dict[str, int], is_restorable: bool) -> None:
         self._database.roll_back({})
+
+    def find_conflicts(self, outcome: GatherResult, program: Program, filled: dict[str, int]) -> None:
+        raise AssertionError("only a SELECT runs on the copies")
 
 
 def _numbers(result: Result) -> list[int]:

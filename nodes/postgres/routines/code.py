@@ -1,8 +1,8 @@
 """Runs a statement with functions or triggers once, and finds out what that run depended on.
 
-No plan tells in advance which rows such *code* will read. So a run works like execution/evaluation.py or
-execution/external.py, on the rows that are known so far. Its plan gets its tables, scans and sequences from what
-PostgreSQL reports (recorder.py). The gateway reads these scans, and repeats the run (nodes/gateway/execution/code.py).
+No plan tells in advance which rows such *code* will read. So a run is an evaluation (execution/evaluation.py) on the
+rows that are known so far. Its plan gets its tables, scans and sequences from what PostgreSQL reports (recorder.py).
+The gateway reads these scans, and repeats the run (nodes/gateway/execution/code.py).
 A run *counts* if they find no new row, because it would have been the same on the whole database.
 
 For example, a function that looks up an order and then its customer takes three runs. The first one finds no order, but
@@ -27,7 +27,9 @@ from msgspec.structs import replace
 from nodes.core.engine import Evaluator
 from nodes.postgres.catalog.database import EmbeddedDatabase
 from nodes.postgres.execution.evaluation import EvaluateGathered
-from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.execution.external import EvaluateExternal, FileTables
+from nodes.postgres.execution.memory_tables import MemoryTables
+from nodes.postgres.execution.transaction import RunTransaction
 from nodes.postgres.routines.discovery import (
     CodeResult,
     Discovery,
@@ -36,7 +38,7 @@ from nodes.postgres.routines.discovery import (
     immediate_keys,
     with_additions,
 )
-from nodes.postgres.routines.run import CodeRun, ExternalCodeRun
+from nodes.postgres.routines.run import CodeRun
 from nodes.postgres.worker import with_database
 from nodes.sql import sequences
 from nodes.sql.gather.nested import NestedPlanner
@@ -80,14 +82,11 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         row_bytes = sum([len(piece) for packed in work.rows for piece in packed])
         if discovery.first_bytes is None:
             discovery.first_bytes = row_bytes
-        run: CodeRun
-        if self.is_external:
-            run = ExternalCodeRun(database, replace(self.task, work=work))
-        else:
-            run = CodeRun(database, work, may_pipeline=True)
+        txn = RunTransaction(database, work)
+        tables = FileTables(txn, self.task) if self.is_external else MemoryTables(txn)
         whole_tables = {at for at, names in enumerate(self.task.files) if names}
         expects_more_rows = profile is not None and profile.late_finds >= STEADY_EXECUTIONS and not self.expected_rows
-        outcome = run.discover(discovery, self.is_external, whole_tables, expects_more_rows)
+        outcome = CodeRun(txn, discovery, self.is_external, expects_more_rows).discover(tables, whole_tables)
         if outcome.profile is not None and row_bytes > discovery.first_bytes:
             outcome.profile = replace(outcome.profile, late_finds=discovery.late_finds + 1)
         outcome.plan = additions_of(outcome.plan, original)

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 
 import msgspec
 from msgspec.structs import replace
 
 from nodes.postgres import loader
-from nodes.postgres.catalog import kept_rows
-from nodes.postgres.catalog.kept_rows import KeptRows
 from nodes.postgres.catalog.objects import ObjectNames
 from nodes.postgres.catalog.oids import id_array
 from nodes.postgres.catalog.privileges import as_json, json_text
@@ -20,10 +18,12 @@ from nodes.postgres.catalog.vacuum import MAX_DEAD_ROWS
 from nodes.postgres.client.connection import Result, missing_function, texts
 from nodes.postgres.client.prepared import Command, commands_of, script_of
 from nodes.postgres.client.sandbox import Sandbox, relations_in
-from nodes.postgres.execution.evaluation import Evaluation, GatherResult
-from nodes.postgres.execution.external import ExternalEvaluation
+from nodes.postgres.execution.evaluation import Evaluation, GatherResult, Tables
+from nodes.postgres.execution.program import Compare
+from nodes.postgres.execution.results import EncodedResult
 from nodes.postgres.execution.sequences import read_sequences
-from nodes.postgres.planning.permission_checks import acting_roles
+from nodes.postgres.execution.transaction import RunTransaction
+from nodes.postgres.planning import permission_checks
 from nodes.postgres.routines import withholding
 from nodes.postgres.routines.checkpoints import LogReader, Recording
 from nodes.postgres.routines.dependencies import Dependencies
@@ -55,43 +55,50 @@ _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental
 _OPTIONAL_KINDS = (EntryKind.INDEX, EntryKind.TRIGGER)  # a broken one matters only if its table is written
 
 
-class CodeRun(Evaluation):
-    """An evaluation that lets code use tables, and records what it does."""
+class CodeRun:
+    """The `Program` that lets code use tables, and records what it does.
 
-    _locked_ids: list[str] | None = None  # the ids of the sequences that it has used; None until the statement has run
-    _resumed: KeptRows | None = None  # the rows that the tables have from the last run
-    _kept: KeptRows | None = None  # all its rows, if they are filled in before a savepoint
+    Its rows are in files if it `is_external`. If it `expects_more_rows`, it does not compare the tables.
+    """
 
-    def discover(self, discovery: Discovery, is_external: bool, whole: set[int], expects_more_rows: bool) -> CodeResult:
+    def __init__(self, txn: RunTransaction, discovery: Discovery, is_external: bool, expects_more_rows: bool) -> None:
+        self._txn = txn
+        self._database = txn.database
+        self._work = txn.work
+        self._plan = txn.plan
+        self._discovery = discovery
+        self._expects_more_rows = expects_more_rows
+        self._is_external = is_external
+        self._is_large = is_external or sum(map(len, txn.rows)) > loader.ANALYSED_ROWS
+        self._outcome = CodeResult(GatherResult(is_stale=True), txn.plan, txn.work.gathered.entries, discovery)
+        self._locked_ids: list[str] | None = None  # of the sequences that it has used; None until the statement has run
+
+    def discover(self, tables: Tables, whole: set[int]) -> CodeResult:
         """Runs the statement once, and returns its outcome with all that it has depended on. The run has all rows of
-        the tables at the positions `whole`. If it `expects_more_rows`, it does not compare the tables.
+        the tables at the positions `whole`.
         """
         database = self._database
         plan = self._plan
-        self._discovery = discovery
-        self._expects_more_rows = expects_more_rows
-        self._replaces_time_input = True
-        self._is_external = is_external
-        self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
-        self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
-        self._before: list[Result] = []
+        discovery = self._discovery
+        outcome = self._outcome
+        self._txn.replaces_time_input = True
         self._with_rows = [stored.table for at, stored in enumerate(plan.tables) if at in whole or self._work.rows[at]]
-        self._written = [] if discovery.is_replayed else self._written
+        self._txn.written = [] if discovery.is_replayed else self._txn.written
         if not all(database.entries.table(event.trigger) for event in discovery.events):
             return outcome
         database.connection.watch()
         database.recompile()
         self._recorder = Recorder(database.connection.clock_readings)
         self._missing_functions = database.names.missing_functions  # its query must not get the client's search path
-        outcome.result = self.run()
+        outcome.result = Evaluation(self._txn, tables, self).run()
         outcome.notices = self._recorder.notices
         outcome.seq_starts = self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
-            self._dependencies().add(self._locked_ids, self._before, whole)
+            self._dependencies().add(self._locked_ids, self._txn.before, whole)
             outcome.profile = self._profile()
         elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
             with database.connection.reopened():
-                self._dependencies().add([], self._before, whole)
+                self._dependencies().add([], self._txn.before, whole)
         lacks_rows = outcome.plan.scans or outcome.result.dependent_reads
         if outcome.is_complete and not lacks_rows and not outcome.lacks_changes:
             database.release_rows()
@@ -114,14 +121,17 @@ class CodeRun(Evaluation):
         discovery.seen_lookups = [*discovery.seen_lookups, *lookups_in(plan)][:MAX_LOOKUPS]
         if self._guard.has_withheld_rows:  # their keys may be secrets
             return profile
-        all_rows = self._rows + [[] for _ in plan.tables[len(self._rows) :]]
+        all_rows = self._txn.rows + [[] for _ in plan.tables[len(self._txn.rows) :]]
         values = self._work.gathered.values
         lookups = expect_lookups(plan, values, all_rows, discovery.seen_lookups, discovery.earlier_lookups)
         return replace(profile, lookups=lookups)
 
     # -- before the statement
 
-    def _load(self, entries: list[TableDef]) -> None:
+    def referenced(self) -> list[TableDef]:
+        return []  # they belong to its reach
+
+    def load(self, entries: list[TableDef]) -> None:
         """Loads all entries that the code may use, chooses the recorder, and has the written rows reported."""
         database = self._database
         discovery = self._discovery
@@ -135,7 +145,7 @@ class CodeRun(Evaluation):
             database.load(entries)
         if reach.may_run_ddl and not discovery.events:
             database.is_changing = True
-            has_rows = self._is_large or any(self._rows)
+            has_rows = self._is_large or any(self._txn.rows)
             self._recorder = ReplayRecorder(database, discovery.is_replayed, has_rows, plan.times)
         self._recorder.may_refresh = not self._is_external  # its cursors keep the view in use
         # Without index scans, plans show more exactly which rows they need. But they are too slow for many rows, and
@@ -146,12 +156,12 @@ class CodeRun(Evaluation):
         self._guard = withholding.Guard(database, reach.usable, self._with_rows, reach.has_own_code, bool(written))
         database.objects.by_id()  # it must not list what the code creates
         database.refuse_broken(entry for entry in reach.entries if entry.kind not in _OPTIONAL_KINDS)
-        self._refuse_broken_parts()
+        self._txn.refuse_broken_parts()
         self._added_checks: list[str] = []
         if discovery.has_run_ddl or discovery.omits_details:
             database.version_checks.drop_all()
         else:
-            self._added_checks = install_checks(database, plan, self._may_read_catalogs())
+            self._added_checks = install_checks(database, plan, self.may_read_catalogs())
             self._recorder.reported = {str(plan.tables[at].table.id) for at in plan.written}
         self._deferred, self._immediate_triggers = self._constraint_triggers()
         self._immediate = list(self._immediate_triggers)
@@ -160,9 +170,6 @@ class CodeRun(Evaluation):
             timing = detail_of(index).timing
             if timing != ConstraintTiming.IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
                 self._immediate.append(self._ids[index.name])
-
-    def _referenced(self) -> list[TableDef]:
-        return []  # they belong to its reach
 
     @cached_property
     def _ids(self) -> dict[str, str]:
@@ -188,57 +195,27 @@ class CodeRun(Evaluation):
             (deferred if waits or names[id] in fired else immediate).append(id)
         return deferred, immediate
 
-    def _try_to_fill(self, suspends: bool) -> list[Result]:
-        """Goes on with the rows that the last run has kept, if this one begins with the same."""
-        database = self._database
-        self._resumed = self._kept = None
+    def may_keep_rows(self) -> bool:
         # With withheld rows, the time of a run must not depend on what the last one has looked for.
-        is_keepable = not (suspends or self._guard.has_withheld_rows or self._discovery.unlocked)
-        if is_keepable and sum(map(len, self._rows)) >= kept_rows.MIN_ROWS:
-            begin_sql = self._begin_sql()
-            by_id = {stored.table.id: some for stored, some in zip(self._plan.tables, self._rows, strict=True)}
-            self._kept = KeptRows.of(self._work.seed, begin_sql, by_id)
-            earlier = database.kept_rows
-            if earlier is not None and database.connection.is_at_savepoint and earlier.begins(begin_sql, by_id):
-                self._resumed = earlier
-                database.connection.resume()
-        if self._resumed is None:
-            database.release_rows()
-        return super()._try_to_fill(suspends)
+        return not (self._guard.has_withheld_rows or self._discovery.unlocked)
 
-    def _missing_rows(self) -> dict[int, list[Row]]:
-        missing = super()._missing_rows()
-        if self._resumed is None:
-            return missing
-        counts = {at: self._resumed.count(self._plan.tables[at].table.id) for at in missing}
-        return {at: some[counts[at] :] for at, some in missing.items() if len(some) > counts[at]}
-
-    def _enclosed(self, fills: list[Command]) -> list[Command]:
-        savepoint = [] if self._kept is None else [Command(f"SAVEPOINT {kept_rows.SAVEPOINT}")]
-        return [*super()._enclosed(fills), *savepoint]
-
-    def _first_commands(self) -> Sequence[Command]:
-        return commands_of(self._begin_sql())
-
-    def _begin_sql(self) -> str:
-        if self._resumed is not None:
-            return kept_rows.RESUME_SQL
+    def first_commands(self) -> Sequence[Command]:
         keys = loader.prepare_keys_sql(self._indexes, self._plan.times, skips_loaded=True)
         # The marked tables are read even after the code has given them new indexes.
         guard = loader.GUARD_CODE_SQL if self._reach.may_run_ddl and self._work.marked_tables else ""
-        return "; ".join([super()._begin_sql(), guard, *self._added_checks, keys])
+        return commands_of("; ".join([self._txn.begin_sql(), guard, *self._added_checks, keys]))
 
     @property
     def _indexes(self) -> list[TableDef]:
-        return [index for stored in self._written for index in stored.indexes]
+        return [index for stored in self._txn.written for index in stored.indexes]
 
-    def _suits_pipeline(self) -> bool:
+    def suits_pipeline(self) -> bool:
         """A bulk run lets PostgreSQL cache any plan, and DDL changes the tables of the prepared statements."""
         is_small = not self._is_external and not self._discovery.omits_details
-        return is_small and not self._reach.may_run_ddl and super()._suits_pipeline()
+        return is_small and not self._reach.may_run_ddl
 
-    def _session_commands(self) -> list[Command]:
-        """Also queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
+    def setup_commands(self) -> list[Command]:
+        """Queues the deferred events that are to fire, makes constraints immediate, and installs the probes."""
         discovery = self._discovery
         script = []
         if events := [(self._ids[event.trigger], event.role, event.old, event.new) for event in discovery.events]:
@@ -258,7 +235,7 @@ class CodeRun(Evaluation):
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
             script.append(f"CALL txstore_probe({id_array(probed)}, {discovery.lock_errors is not None})")
             self._database.vacuum.count_dead_entries(len(probed))
-        return [*[Command(sql, scope=None) for sql in script], *super()._session_commands()]
+        return [Command(sql, scope=None) for sql in script]
 
     def _begin_modes_sql(self) -> str:
         discovery = self._discovery
@@ -285,7 +262,7 @@ class CodeRun(Evaluation):
         same_named = entries.mentioned({entry.short_name for entry in entries.dependents(schema)})
         return all(temporary.schema_of(entry.name) for entry in same_named)
 
-    def _commands_ahead(self) -> list[Command]:
+    def commands_ahead(self) -> list[Command]:
         """The statement is not among them, because the recorder must get its reports, and no earlier ones."""
         discovery = self._discovery
         return [] if discovery.events or discovery.unlocked or self._closes_tables else self._begin_commands()
@@ -315,11 +292,11 @@ class CodeRun(Evaluation):
             commands.append(Command(f"SET LOCAL search_path = {', '.join(map(quote, (*path[1:], path[0])))}"))
         return commands
 
-    def _may_read_catalogs(self) -> bool:
-        return self._reach.may_use_any_entry or super()._may_read_catalogs()
+    def may_read_catalogs(self) -> bool:
+        return self._reach.may_use_any_entry or self._txn.names_catalogs()
 
-    def _texts(self) -> list[str]:
-        return [*super()._texts(), *[routine.script for routine in self._code]]
+    def texts(self) -> list[str]:
+        return [self._plan.sql, *[routine.script for routine in self._code]]
 
     def _firing_sql(self) -> str:
         """Returns the statement that fires the queued events, in place of a client's text."""
@@ -331,16 +308,12 @@ class CodeRun(Evaluation):
 
     # -- the statement
 
-    def _execute(self, before: list[Result]) -> GatherResult:
-        self._before = before
-        return super()._execute(before)
-
-    def _result(self, sql: str) -> GatherResult:
+    def run(self, chunk_rows: int) -> EncodedResult:
         """Runs the statement in a savepoint, while PostgreSQL reports all its plans to the recorder."""
         connection = self._database.connection
         discovery = self._discovery
-        sql = self._firing_sql() if discovery.events else sql
-        free = self._select_all(list(discovery.unlocked), "")
+        sql = self._firing_sql() if discovery.events else self._txn.statement_sql()
+        free = self._txn.select_all(list(discovery.unlocked), "")
         if self._closes_tables:
             self._close_tables()
         if isinstance(self._recorder, ReplayRecorder):
@@ -348,12 +321,12 @@ class CodeRun(Evaluation):
         # PostgreSQL does not report a plan that it has cached, such as one of a routine that loading has run.
         if connection.planned_routines:
             self._aside(script_of(self._forget_plans_commands()))
-        self._run_own(self._begin_commands())
+        self._txn.run_own(self._begin_commands())
         connection.sandbox = self._recorder
         started_at = time.monotonic()
         has_failed = True
         try:
-            result = super()._result(sql)
+            result = self._txn.result(sql, chunk_rows)
             has_failed = False
         finally:
             connection.sandbox = Sandbox()
@@ -362,14 +335,14 @@ class CodeRun(Evaluation):
                 self._end_code(has_failed, free)
         self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
-            self._written = []
+            self._txn.written = []
             if discovery.is_replayed and not self._work.is_dry_run:
                 self._outcome.recording = self._recording(self._recorder)
             return result
         if self._recorder.modes:
             self._outcome.modes = parse_modes(self._database, connection.rows(MODES_QUERY)[0][0])
         deferred = self._deferred + (self._immediate_triggers if discovery.sets_constraints else [])
-        if deferred and self._written:
+        if deferred and self._txn.written:
             self._outcome.events = self._captured_events(deferred, self._database.objects.by_id())
         return result
 
@@ -390,7 +363,7 @@ class CodeRun(Evaluation):
         sentinels = {} if discovery.has_run_ddl else withholding.sentinels(discovery.read_lookups(), loaded)
         # PostgreSQL checks a foreign key with ONLY, which passes any sentinel. It may then miss a child. If it misses a
         # parent, its error ends the run, unless a handler catches that.
-        catches = any(routines.may_catch_violations(database.entries, script) for script in self._texts())
+        catches = any(routines.may_catch_violations(database.entries, script) for script in self.texts())
         exact_keys = discovery.exact_references(plan)
         for reference in exact_keys:
             if reference.parent in plan.written:
@@ -451,29 +424,29 @@ class CodeRun(Evaluation):
         commands = [Command("ROLLBACK TO code")] if has_failed else []
         commands.append(_set_local(dict.fromkeys(reversed(self._settings))))
         commands += commands_of(leave_sql(self._database, self._plan.times))
-        if self._enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
+        if self._txn.enter is None:  # reading the tables may run routines, which the sandbox must then judge anew
             commands += self._forget_plans_commands()
         if self._guard.closed_ids:
             commands.append(Command(f"CALL txstore_reopen_tables({id_array(self._guard.closed_ids)})", scope=None))
         commands.append(Command("CALL txstore_used_sequences(NULL)"))
         try:
-            if self._enter is not None and not has_failed:
-                connection.send_ahead([*commands, *self._read_back_queries()])
-            (used,) = self._run_own(commands)
+            if self._txn.enter is not None and not has_failed:
+                connection.send_ahead([*commands, *self._txn.read_back_queries()])
+            (used,) = self._txn.run_own(commands)
         except StoreError:  # the run may have left anything
             connection.close()
             raise
-        self._has_left = True
+        self._txn.has_left = True
         self._locked_ids = texts(used)[0][0].split()
         unlocked = self._discovery.unlocked
         self._discovery.unlocked = {}
-        touched = {} if self._recorder.changes_schema else self._touched(list(unlocked), free)
+        touched = {} if self._recorder.changes_schema else self._txn.touched(list(unlocked), free)
         for at, (scan, packed) in unlocked.items():
             table = self._plan.tables[at].table
             candidates = {rows.key_of(table, row): row for row in rows.unpack(table, packed)}
             keys = [rows.key_of(table, row) for row in rows.unpack(table, [touched[at]] if at in touched else packed)]
             if chosen := [key for key in keys if candidates.pop(key, None) is not None]:
-                self._outcome.chosen.append(self._locking_read(scan, chosen))
+                self._outcome.chosen.append(self._txn.locking_read(scan, chosen))
             if candidates:
                 self._discovery.unlocked[at] = scan, [rows.pack(list(candidates.values()))]
 
@@ -504,33 +477,34 @@ class CodeRun(Evaluation):
             for (sequence, count), start, end in zip(plan.sequences, self._work.seq_states, ends, strict=True)
         )
 
-    def _add_changes(self, outcome: GatherResult, before: list[Result]) -> None:
+    def add_changes(self, compare_tables: Callable[[Compare], None]) -> None:
         if self._cannot_count():
             self._outcome.lacks_changes = True
             return
         with loader.refusing_path_errors(self._indexes):
-            super()._add_changes(outcome, before)
+            compare_tables(self._compare)
 
     def _compare(
         self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, key_prefix: bytes
     ) -> Deltas:
-        if not (self._recorder.refreshed and self._ids[stored.table.name] in self._recorder.refreshed):
-            return super()._compare(stored, gathered, before, after, key_prefix)
-        deltas = compare_refreshed(self._database, stored, gathered, before, after, key_prefix)
-        refuse_unauthorized_refresh(self._database, self._acting_roles(), deltas[stored.table.id])
+        database = self._database
+        if self._recorder.refreshed and self._ids[stored.table.name] in self._recorder.refreshed:
+            deltas = compare_refreshed(database, stored, gathered, before, after, key_prefix)
+            refuse_unauthorized_refresh(database, self._acting_roles(), deltas[stored.table.id])
+            return deltas
+        deltas = self._txn.compare(stored, gathered, before, after, key_prefix, self._recorder.may_have_deleted)
+        if not database.is_admin:
+            permission_checks.refuse_unauthorized(database, self._acting_roles(), deltas[stored.table.id])
         return deltas
-
-    def _may_have_replaced_rows(self) -> bool:
-        return self._recorder.may_have_deleted
 
     def _acting_roles(self) -> set[int]:
         database = self._database
         ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
         direct = [*self._code, *filter(None, map(database.entry_of, ids))]
-        key = acting_roles, frozenset([entry.name for entry in direct]), database.context
+        key = permission_checks.acting_roles, frozenset([entry.name for entry in direct]), database.context
         used = database.derived(key, lambda: database.with_named(direct))
         deferring = [database.roles.by_name.get(event.role) for event in self._discovery.events]
-        return acting_roles(database, self._plan, used, [role.id for role in deferring if role])
+        return permission_checks.acting_roles(database, self._plan, used, [role.id for role in deferring if role])
 
     def _aside(self, script: str) -> list[list[str]]:
         """Runs our own query under the server's settings while the client's are in force, and returns its rows."""
@@ -553,7 +527,7 @@ class CodeRun(Evaluation):
         events = map(msgspec.json.decode, recorder.events)
         return [TriggerEvent(names[id].name, names[id].table, role, old, new) for id, role, old, new in events]
 
-    def _roll_back(self, filled: dict[str, int]) -> None:
+    def end(self, filled: dict[str, int]) -> bool:
         # Queueing an event inserts, updates and deletes a row, which leaves two dead versions.
         for event in self._discovery.events:
             name = self._database.entries.by_name[event.table].sql_name
@@ -565,26 +539,13 @@ class CodeRun(Evaluation):
         for at in self._plan.written:
             written = self._plan.tables[at].table
             count = [table for table, _ in versions or ()].count(str(written.id))
-            filled[written.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
+            filled[written.sql_name] += count - self._txn.added if is_counted else MAX_DEAD_ROWS
         self._database.vacuum.count_dead_entries(len(self._database.connection.planned_routines))
         self._database.vacuum.count_dead_entries(10 * (self._recorder.changes_schema or bool(self._recorder.refreshed)))
         if self._recorder.changes_schema:
             self._database.forget_types()
-        if self._resumed is not None:
-            for stored in self._plan.tables:
-                filled[stored.table.sql_name] -= self._resumed.count(stored.table.id)
         has_run = self._locked_ids is not None and self._database.connection.is_open
-        if self._kept is not None and has_run and not (self._recorder.changes_schema or self._recorder.refreshed):
-            self._database.keep_rows(self._kept, filled)
-        else:
-            super()._roll_back(filled)
-
-
-class ExternalCodeRun(CodeRun, ExternalEvaluation):
-    """A run whose rows and changes are in temporary files. It keeps none for the next one."""
-
-    def _try_to_fill(self, suspends: bool) -> list[Result]:
-        return super()._try_to_fill(suspends=True)
+        return has_run and not (self._recorder.changes_schema or self._recorder.refreshed)
 
 
 def _set_local(settings: Mapping[str, str | None]) -> Command:

@@ -54,7 +54,7 @@ PATHS = {
 LARGE_PATHS = {
     "spilled": [
         "gather_rows=3",
-        "nodes.postgres.execution.evaluation:MAX_CHANGED_ROWS=3",
+        "nodes.postgres.execution.change_limits:MAX_CHANGED_ROWS=3",
         "nodes.postgres.execution.external:BATCH_ROWS=2",
         "nodes.gateway.execution.table_cache:MIN_LARGE_READS=1000000000",
     ],
