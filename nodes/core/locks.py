@@ -10,6 +10,10 @@ A request gets all its locks at once, or waits and keeps its earlier ones. It wa
 which counts as a waiter until it comes back. Priorities are compared bytewise, and the lower one is the older
 (nodes/core/txn/priorities.py).
 
+A waiter is linked to one transaction in its way, if possible its predecessor in the queue, and is looked at again only
+when that gives something up. So a release costs the same however long the queue is, as in an MCS lock (Mellor-Crummey
+and Scott 1991).
+
 A lock lasts until its transaction ends, with two exceptions. `roll_back` gives back all that was granted since a
 *checkpoint*, which each statement sets. And a *brief* lock ends with its statement (`release_brief`), unless that has
 also requested it as a lasting one.
@@ -23,8 +27,10 @@ See docs/architecture/transactions.md#locks.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
+from operator import attrgetter
 from typing import NamedTuple
 
 from nodes.core.engine import LockFile
@@ -112,16 +118,27 @@ class Waiter:
     """Holds a transaction's request for the locks in `requested`, a list of (node, mode).
 
     A client may begin several transactions with the same priority, so the id breaks ties. Otherwise they could wait for
-    each other.
+    each other. While it waits, `queued` has the modes that it would hold, and `blocker` is the transaction to which it
+    is linked.
     """
 
-    __slots__ = ("priority", "requested", "skips_queue", "txn")
+    __slots__ = ("blocker", "priority", "queued", "requested", "skips_queue", "txn")
 
     def __init__(self, txn: bytes, priority: bytes, requested: list[tuple[Resource, Mode]]) -> None:
         self.txn = txn
         self.priority = priority + txn
         self.requested = requested
         self.skips_queue = False
+        self.queued: list[tuple[Resource, Mode]] = []
+        self.blocker = b""
+
+    @property
+    def rank(self) -> tuple[bool, bytes]:
+        """Returns its place in a queue. The lowest comes first."""
+        return not self.skips_queue, self.priority
+
+
+_RANK = attrgetter("rank")
 
 
 def _is_stronger(held: Mode | None, mode: Mode | None) -> bool:
@@ -143,12 +160,14 @@ class LockTable:
     """
 
     def __init__(self) -> None:
-        self._holders: dict[Resource, dict[bytes, Mode]] = {}  # the modes by node, then by transaction
-        self._held: dict[bytes, dict[Resource, Mode]] = {}  # the same modes by transaction, then by node
+        # Holders and waiters are kept by node and then by mode, so that a request looks only at those in its way.
+        self._holders: dict[Resource, dict[Mode, dict[bytes, None]]] = {}
+        self._queues: dict[Resource, dict[Mode, list[Waiter]]] = {}  # each list is sorted by rank
+        self._held: dict[bytes, dict[Resource, Mode]] = {}  # the modes by transaction, then by node
         self._counts: dict[bytes, dict[int, int]] = {}  # the number of locks by transaction, then by table
         self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
-        self._queues: dict[Resource, dict[bytes, Waiter]] = {}
+        self._linked: dict[bytes, dict[bytes, Waiter]] = {}  # the waiters by their `blocker`
         # These are the modes that the grants since a transaction's checkpoint have replaced (None: it had no lock).
         self._checkpoints: dict[bytes, Modes] = {}
         # These are the same records, oldest first and up to the latest, each with the number of its statement.
@@ -174,17 +193,17 @@ class LockTable:
         if brief or txn in self._after_brief:
             self._note_durations(txn, waiter.requested, brief)
             waiter.requested.extend(brief)
-        if not self._is_blocked(waiter):
+        blocker = self._find_blocker(waiter)
+        if not blocker:
             self._grant(waiter)
             return True
-        self._waiters[txn] = waiter
-        for resource, _ in waiter.requested:
-            self._queues.setdefault(resource, {})[txn] = waiter
+        self._enqueue(waiter)
+        self._link(waiter, blocker)
         return False
 
     def is_free(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
         """Returns whether `request` would grant all these locks at once."""
-        return not self._is_blocked(Waiter(txn, priority, list(requested)))
+        return not self._find_blocker(Waiter(txn, priority, list(requested)))
 
     def may_pass_queue(self, txn: bytes, priority: bytes, requested: Iterable[tuple[Resource, Mode]]) -> bool:
         """Returns whether only the waiters for rows stand in the way of these locks, and each of them waits for a
@@ -193,25 +212,27 @@ class LockTable:
         waiter = Waiter(txn, priority, [])
         for resource, mode in requested:
             waiter.requested = [(resource, mode)]
-            if not self._is_blocked(waiter):
+            if not self._find_blocker(waiter):
                 continue
             if not resource[1] or self.reservations or self._has_conflicting_holder(txn, resource, mode):
                 return False
             target = self._target(txn, resource, mode)
-            for other in self._queues.get(resource, {}).values():
-                if other.txn != txn and self._clashes(other, {resource: target}):
-                    modes = [wanted for node, wanted in other.requested if node == resource]
-                    if not any(self._has_conflicting_holder(other.txn, resource, wanted) for wanted in modes):
-                        return False
+            queues = [queue for queued, queue in self._queues.get(resource, {}).items() if CONFLICT[queued][target]]
+            for other in [other for queue in queues for other in queue if other.txn != txn]:
+                modes = [wanted for node, wanted in other.requested if node == resource]
+                if not any(self._has_conflicting_holder(other.txn, resource, wanted) for wanted in modes):
+                    return False
         return True
 
     def release(self, txn: bytes) -> list[bytes]:
         """Drops the locks and the request of `txn`. Returns the transactions that this unblocks, in queue order."""
-        return self._grant_waiters(self._drop(txn))
+        self._drop(txn)
+        return self._wake_behind(txn)
 
     def withdraw(self, txn: bytes) -> list[bytes]:
         """Drops the request of `txn`, which keeps its locks. Returns the transactions that this unblocks."""
-        return self._grant_waiters(self._drop_waiter(txn))
+        self._dequeue(txn)
+        return self._wake_behind(txn)
 
     def retain(self, txn: bytes) -> list[bytes]:
         """Works like `withdraw` for an aborted transaction, which keeps its locks until its spills are given up.
@@ -225,16 +246,17 @@ class LockTable:
         """Gives `txn` a higher priority. Returns the transactions that this unblocks."""
         if txn in self._priorities:
             self._priorities[txn] = priority
-        waiter = self._waiters.get(txn)
+        waiter = self._dequeue(txn)
         if waiter is None:
             return []
         waiter.priority = priority
-        return self._grant_waiters([resource for resource, _ in waiter.requested])
+        self._enqueue(waiter)
+        return self._wake([waiter])
 
     def rebuild(self, txn: bytes, priority: bytes, held: Iterable[tuple[Resource, Mode]]) -> None:
         """Restores the locks of a prepared transaction on a new leader."""
         waiter = Waiter(txn, priority, list(held))
-        assert not self._is_blocked(waiter), "two prepared transactions hold conflicting locks"
+        assert not self._find_blocker(waiter), "two prepared transactions hold conflicting locks"
         self._grant(waiter)
 
     def rebuild_spilled(self, txn: bytes, tables: Iterable[int]) -> None:
@@ -262,9 +284,8 @@ class LockTable:
             node: mode for node, mode in held.items() if node[1] and node[0] != CATALOG_TABLE and node not in brief
         }
         for resource in moved:
-            del held[resource]
             counts[resource[0]] -= 1
-            self._drop_holder(txn, resource)
+            self._drop_holder(txn, resource, held.pop(resource))
         if txn not in self._spilled:
             self._spilled[txn] = SpilledLocks(new_file())
         self._spilled[txn].add(self._by_statement(txn, moved))
@@ -305,11 +326,9 @@ class LockTable:
         self.checkpoint(txn, current)
         # A later rollback may still release the locks that stay.
         self._checkpoints[txn].update(earlier)
-        granted = self._weaken(txn, {node: mode for node, mode in earlier.items() if not must_stay(node)})
         if txn in self._spilled:
             self._spilled[txn].roll_back(statement)
-            granted += self._grant_waiters(list(self._queues))
-        return granted
+        return self._weaken(txn, {node: mode for node, mode in earlier.items() if not must_stay(node)})
 
     def make_brief(self, txn: bytes) -> None:
         """Turns the locks that `txn` has taken on keys since its checkpoint into brief ones."""
@@ -339,23 +358,26 @@ class LockTable:
         weakened = [node for node, mode in modes.items() if _is_stronger(held.get(node), mode)]
         for resource in weakened:
             mode = modes[resource]
+            self._drop_holder(txn, resource, held[resource])
             if mode is None:
                 del held[resource]
                 self._counts[txn][resource[0]] -= 1
-                self._drop_holder(txn, resource)
             else:
                 held[resource] = mode
-                self._holders[resource][txn] = mode
+                self._holders.setdefault(resource, {}).setdefault(mode, {})[txn] = None
             if replaced.get(resource) == mode:
                 replaced.pop(resource, None)
-        return self._grant_waiters(weakened)
+        return self._wake_behind(txn)
 
     # -- breaking deadlocks
 
     def skip_queue(self, txn: bytes) -> list[bytes]:
         """Lets the request of `txn` wait only for holders, and puts all other waiters behind it."""
-        self._waiters[txn].skips_queue = True
-        return self._grant_waiters([resource for resource, _ in self._waiters[txn].requested])
+        waiter = self._waiters[txn]
+        self._dequeue(txn)
+        waiter.skips_queue = True
+        self._enqueue(waiter)
+        return self._wake([waiter])
 
     def reserve(self, txn: bytes, priority: bytes, until: int) -> None:
         """Keeps younger transactions from the locks that `txn` has taken or requested since its checkpoint. Otherwise
@@ -370,7 +392,7 @@ class LockTable:
     def unreserve(self, priority: bytes) -> list[bytes]:
         """Drops the reservation of this priority, if there is one."""
         reservation = self.reservations.pop(priority[:PRIORITY_BYTES], None)
-        return [] if reservation is None else self._grant_waiters(list(reservation.locks))
+        return [] if reservation is None else self._wake_behind(reservation.txn)
 
     # -- queries
 
@@ -425,10 +447,9 @@ class LockTable:
         """Maps each younger holder that blocks `txn` to a node on which they conflict."""
         waiter = self._waiters[txn]
         victims: dict[bytes, Resource] = {}
-        for resource, mode in waiter.requested:
-            target = self._target(txn, resource, mode)
-            for holder, held_mode in self._holders_of(resource).items():
-                if holder != txn and CONFLICT[held_mode][target] and self._priorities[holder] > waiter.priority:
+        for resource, target in waiter.queued:
+            for holder in self._holders_against(resource, target, txn):
+                if self._priorities[holder] > waiter.priority:
                     victims.setdefault(holder, resource)
         return victims
 
@@ -451,9 +472,8 @@ class LockTable:
         """Returns the holders that conflict with `requested`. Snapshot reads take no locks, but may wait for these."""
         holders: dict[bytes, None] = {}
         for resource, mode in requested:
-            for holder, held_mode in self._holders_of(resource).items():
-                if CONFLICT[held_mode][mode]:
-                    holders[holder] = None
+            if resource in self._holders or self._spilled:
+                holders.update(dict.fromkeys(self._holders_against(resource, mode)))
         return holders
 
     def blocker_of(self, txn: bytes) -> tuple[bytes, Resource] | None:
@@ -462,13 +482,11 @@ class LockTable:
         waiter = self._waiters.get(txn)
         if waiter is None:
             return None
-        for resource, mode in waiter.requested:
-            target = self._target(txn, resource, mode)
-            for holder, held_mode in self._holders_of(resource).items():
-                if holder != txn and CONFLICT[held_mode][target]:
-                    return holder, resource
-        for resource, mode in waiter.requested:
-            if ahead := self._ahead_of(waiter, resource, self._target(txn, resource, mode)):
+        for resource, target in waiter.queued:
+            if holders := self._holders_against(resource, target, txn):
+                return next(iter(holders)), resource
+        for resource, target in waiter.queued:
+            if ahead := self._ahead_of(waiter, resource, target):
                 return ahead, resource
         return None
 
@@ -479,11 +497,10 @@ class LockTable:
         free them.
         """
         blockers: dict[bytes, tuple[Resource, bool]] = {}
-        for resource, mode in self._waiters[txn].requested:
-            target = self._target(txn, resource, mode)
-            for holder, held_mode in self._holders_of(resource).items():
+        for resource, target in self._waiters[txn].queued:
+            for holder, held_mode in self._holders_against(resource, target, txn).items():
                 # A conflict that a rollback would not end replaces one that it would.
-                if holder != txn and CONFLICT[held_mode][target] and (holder not in blockers or blockers[holder][1]):
+                if holder not in blockers or blockers[holder][1]:
                     mode_at_checkpoint = self._checkpoints.get(holder, {}).get(resource, held_mode)
                     # A lock that is missing from the checkpoint's record has not changed since the checkpoint.
                     blockers[holder] = resource, mode_at_checkpoint is None or not CONFLICT[mode_at_checkpoint][target]
@@ -504,50 +521,56 @@ class LockTable:
         current = held.get(resource) if held else None
         return mode if current is None else JOIN[current][mode]
 
-    def _holders_of(self, resource: Resource, requester: bytes = b"") -> dict[bytes, Mode]:
-        """Returns the modes on a node by transaction, including the spilled locks of all but the `requester`."""
-        holders = self._holders.get(resource, {})
+    def _holders_against(self, resource: Resource, target: Mode, requester: bytes = b"") -> dict[bytes, Mode]:
+        """Returns the modes on a node that conflict with `target`, by transaction. They include the spilled locks, and
+        leave out those of the `requester`.
+        """
+        holders: dict[bytes, Mode] = {}
+        for held_mode, txns in self._holders.get(resource, {}).items():
+            if CONFLICT[held_mode][target]:
+                holders.update(dict.fromkeys(txns, held_mode))
         for txn in self._spilled:
-            if txn != requester and (mode := self.spilled_mode(txn, resource)) is not None:
-                holders = holders | {txn: JOIN[holders.get(txn, mode)][mode]}
+            if txn != requester and (mode := self.spilled_mode(txn, resource)) is not None and CONFLICT[mode][target]:
+                holders[txn] = JOIN[holders.get(txn, mode)][mode]
+        holders.pop(requester, None)
         return holders
 
     def _has_conflicting_holder(self, txn: bytes, resource: Resource, mode: Mode) -> bool:
-        return any(holder != txn for holder in self.conflicting([(resource, self._target(txn, resource, mode))]))
+        return bool(self._holders_against(resource, self._target(txn, resource, mode), txn))
 
-    def _is_blocked(self, waiter: Waiter) -> bool:
-        """Returns whether a holder, a waiter ahead or a reservation conflicts with any lock of the request."""
+    def _find_blocker(self, waiter: Waiter) -> bytes:
+        """Returns a transaction that keeps `waiter` from any of its locks, or b"". It prefers one that waits ahead."""
         txn = waiter.txn
-        for resource, mode in waiter.requested:
-            holders = self._holders_of(resource, txn) if self._spilled else self._holders.get(resource)
-            if holders:
-                target = self._target(txn, resource, mode)
-                if holders.get(txn) == target:
-                    continue
-                for holder, held_mode in holders.items():
-                    if holder != txn and CONFLICT[held_mode][target]:
-                        return True
-        # The queues come last, and that of a row before that of its table. All waiters for one row also queue at its
-        # table, where they do not conflict, so a search there would take quadratic time at each release.
-        for resource, mode in waiter.requested[::-1] if self._queues or self.reservations else ():
+        for resource, mode in waiter.requested if self._queues or self.reservations else ():
             is_wanted = resource in self._queues or bool(self.reservations)
-            if is_wanted and self._ahead_of(waiter, resource, self._target(txn, resource, mode)):
-                return True
-        return False
+            if is_wanted and (ahead := self._ahead_of(waiter, resource, self._target(txn, resource, mode))):
+                return ahead
+        for resource, mode in waiter.requested:
+            if resource in self._holders or self._spilled:
+                target = self._target(txn, resource, mode)
+                is_held = txn in self._holders.get(resource, {}).get(target, ())
+                if not is_held and (holders := self._holders_against(resource, target, txn)):
+                    return next(reversed(holders))  # the latest holder will probably be the last to end
+        return b""
 
     def _ahead_of(self, waiter: Waiter, resource: Resource, target: Mode) -> bytes:
         """Returns a transaction that is ahead of `waiter`, and requests or has reserved `resource` in a mode that
-        conflicts with `target`. Returns b"" if there is none.
+        conflicts with `target`. Of the waiters, it is the nearest one. Returns b"" if there is none.
         """
         held = self.held_by(waiter.txn)
         if waiter.skips_queue or held.get(resource) == target:
             return b""
-        for other in self._queues.get(resource, {}).values():
-            is_ahead = other.skips_queue or other.priority < waiter.priority
-            # If `other` waits for a lock that this waiter holds, queueing behind it would be a deadlock.
-            is_in_way = is_ahead and self._clashes(other, {resource: target})
-            if is_in_way and not (self._clashes(other, held) or self._waits_for_spilled(other, waiter.txn)):
-                return other.txn
+        nearest: list[Waiter] = []
+        for mode, queue in self._queues.get(resource, {}).items():
+            end = bisect_left(queue, waiter.rank, key=_RANK) if CONFLICT[mode][target] else 0
+            for index in range(end - 1, -1, -1):
+                other = queue[index]
+                # If `other` waits for a lock that this waiter holds, queueing behind it would be a deadlock.
+                if not (self._clashes(other, held) or self._waits_for_spilled(other, waiter.txn)):
+                    nearest.append(other)
+                    break
+        if nearest:
+            return max(nearest, key=_RANK).txn
         for priority, reservation in self.reservations.items():
             mode = reservation.locks.get(resource)
             if mode is not None and CONFLICT[mode][target] and priority < waiter.priority[:PRIORITY_BYTES]:
@@ -556,18 +579,15 @@ class LockTable:
 
     def _waits_for_spilled(self, waiter: Waiter, txn: bytes) -> bool:
         """Returns whether the request of `waiter` conflicts with a spilled lock of `txn`."""
-        for resource, mode in waiter.requested if txn in self._spilled else []:
+        for resource, target in waiter.queued if txn in self._spilled else []:
             held = self.spilled_mode(txn, resource)
-            if held is not None and CONFLICT[held][self._target(waiter.txn, resource, mode)]:
+            if held is not None and CONFLICT[held][target]:
                 return True
         return False
 
     def _clashes(self, waiter: Waiter, locks: dict[Resource, Mode]) -> bool:
         """Returns whether the request of `waiter` conflicts with any of these `locks`."""
-        for resource, mode in waiter.requested if locks else []:
-            if resource in locks and CONFLICT[locks[resource]][self._target(waiter.txn, resource, mode)]:
-                return True
-        return False
+        return any(resource in locks and CONFLICT[locks[resource]][target] for resource, target in waiter.queued)
 
     def _grant(self, waiter: Waiter) -> None:
         txn = waiter.txn
@@ -578,63 +598,92 @@ class LockTable:
         for resource, mode in waiter.requested:
             current = held.get(resource)
             target = mode if current is None else JOIN[current][mode]
+            if target == current:
+                continue
             held[resource] = target
             if current is None:
                 counts[resource[0]] = counts.get(resource[0], 0) + 1
-            if replaced is not None and target != current:
+            else:
+                self._drop_holder(txn, resource, current)
+            if replaced is not None:
                 replaced.setdefault(resource, current)
             holders = self._holders.get(resource)
             if holders is None:
-                self._holders[resource] = {txn: target}
+                self._holders[resource] = {target: {txn: None}}
             else:
-                holders[txn] = target
+                holders.setdefault(target, {})[txn] = None
 
-    def _drop(self, txn: bytes) -> list[Resource]:
-        """Drops the locks and the request of `txn`, and returns their nodes."""
-        touched = list(self._drop_waiter(txn))
-        for resource in self._held.pop(txn, ()):
-            self._drop_holder(txn, resource)
-            touched.append(resource)
+    def _drop(self, txn: bytes) -> None:
+        """Drops the locks and the request of `txn`."""
+        self._dequeue(txn)
+        for resource, mode in self._held.pop(txn, {}).items():
+            self._drop_holder(txn, resource, mode)
         if txn in self._spilled:
             self._spilled.pop(txn).close()
-            touched.extend(self._queues)
         self._counts.pop(txn, None)
         self._priorities.pop(txn, None)
         self._checkpoints.pop(txn, None)
         self._undo_logs.pop(txn, None)
         self._after_brief.pop(txn, None)
-        return touched
 
-    def _drop_holder(self, txn: bytes, resource: Resource) -> None:
+    def _drop_holder(self, txn: bytes, resource: Resource, mode: Mode) -> None:
         holders = self._holders[resource]
-        del holders[txn]
-        if not holders:
-            del self._holders[resource]
+        del holders[mode][txn]
+        if not holders[mode]:
+            del holders[mode]
+            if not holders:
+                del self._holders[resource]
 
-    def _drop_waiter(self, txn: bytes) -> list[Resource]:
-        """Drops the request of `txn`, if it has one, and returns the request's nodes."""
+    # -- queueing
+
+    def _enqueue(self, waiter: Waiter) -> None:
+        self._waiters[waiter.txn] = waiter
+        targets = [(resource, self._target(waiter.txn, resource, mode)) for resource, mode in waiter.requested]
+        waiter.queued = list(dict.fromkeys(targets))
+        for resource, target in waiter.queued:
+            insort(self._queues.setdefault(resource, {}).setdefault(target, []), waiter, key=_RANK)
+
+    def _dequeue(self, txn: bytes) -> Waiter | None:
+        """Drops the request of `txn`, and returns it, or None if it has none."""
         waiter = self._waiters.pop(txn, None)
         if waiter is None:
-            return []
-        for resource, _ in waiter.requested:
-            queue = self._queues.get(resource)
-            if queue is not None:
-                queue.pop(txn, None)
-                if not queue:
+            return None
+        self._link(waiter, b"")
+        for resource, target in waiter.queued:
+            queues = self._queues[resource]
+            del queues[target][bisect_left(queues[target], waiter.rank, key=_RANK)]
+            if not queues[target]:
+                del queues[target]
+                if not queues:
                     del self._queues[resource]
-        return [resource for resource, _ in waiter.requested]
+        return waiter
 
-    def _grant_waiters(self, touched: list[Resource]) -> list[bytes]:
-        """Grants the requests for the `touched` nodes that are free, in queue order. Returns their transactions."""
-        candidates: dict[bytes, Waiter] = {}
-        for resource in touched:
-            candidates.update(self._queues.get(resource, {}))
+    def _link(self, waiter: Waiter, blocker: bytes) -> None:
+        """Links `waiter` to another blocker, or to none if that is b""."""
+        if waiter.blocker:
+            linked = self._linked[waiter.blocker]
+            del linked[waiter.txn]
+            if not linked:
+                del self._linked[waiter.blocker]
+        waiter.blocker = blocker
+        if blocker:
+            self._linked.setdefault(blocker, {})[waiter.txn] = waiter
+
+    def _wake_behind(self, txn: bytes) -> list[bytes]:
+        """Wakes the waiters that are linked to `txn`, which has given something up."""
+        return self._wake(sorted(self._linked[txn].values(), key=_RANK)) if txn in self._linked else []
+
+    def _wake(self, waiters: list[Waiter]) -> list[bytes]:
+        """Grants the requests that are free, and returns their transactions. The others are linked anew.
+
+        A grant wakes nobody, because a request that was in another's way is still so as a lock.
+        """
         granted = []
-        for waiter in sorted(
-            candidates.values(), key=lambda candidate: (not candidate.skips_queue, candidate.priority)
-        ):
-            if not self._is_blocked(waiter):
-                self._drop_waiter(waiter.txn)
+        for waiter in waiters:
+            if blocker := self._find_blocker(waiter):
+                self._link(waiter, blocker)
+            else:
+                self._dequeue(waiter.txn)
                 self._grant(waiter)
                 granted.append(waiter.txn)
         return granted

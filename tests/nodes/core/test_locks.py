@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import cProfile
 import random
-from itertools import combinations, product
+from itertools import combinations, pairwise, product
 
 import pytest
 
@@ -22,17 +22,23 @@ def acquire(locks: LockTable, txn: bytes, *request: tuple[Resource, Mode]) -> bo
     return locks.request(txn, txn, list(request))
 
 
-def test_the_work_of_a_release_grows_only_linearly_with_the_waiters_for_a_row() -> None:
-    def count_calls(waiters: int) -> int:
+@pytest.mark.parametrize("arrives_last_first", [False, True])
+def test_the_work_for_a_waiter_hardly_grows_with_the_queue(arrives_last_first: bool) -> None:
+    def calls_per_waiter(waiters: int) -> float:
         locks = LockTable()
         names = [b"%04d" % number for number in range(1 + waiters)]
-        for txn in names:
-            acquire(locks, txn, (TABLE, Mode.IX), (ROW, Mode.X))
+        acquire(locks, names[0], (TABLE, Mode.IX), (ROW, Mode.NX))
         with cProfile.Profile() as profile:
-            assert locks.release(names[0]) == [names[1]]
-        return sum(entry.callcount for entry in profile.getstats())
+            for txn in reversed(names[1:]) if arrives_last_first else names[1:]:
+                assert acquire(locks, txn, (TABLE, Mode.IX), (ROW, Mode.KS))
+                assert not acquire(locks, txn, (TABLE, Mode.IX), (ROW, Mode.NX))
+                assert acquire(locks, b"z", (TABLE, Mode.IX), (OTHER, Mode.X))
+                assert locks.release(b"z") == []
+            for txn, successor in pairwise(names):
+                assert locks.release(txn) == [successor]
+        return sum(entry.callcount for entry in profile.getstats()) / waiters
 
-    assert count_calls(200) <= 5 * count_calls(50)
+    assert calls_per_waiter(1_000) <= 1.5 * calls_per_waiter(8)
 
 
 # -- modes
